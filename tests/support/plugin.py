@@ -129,6 +129,13 @@ def net() -> Iterator[str]:
         yield prefix
 
 
+@pytest.fixture
+def without_coverage(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep scripts/coverage out of this test's subprocesses, where it would import modules of its own."""
+    for name in ("COVERAGE_PROCESS_START", "COVERAGE_PROCESS_CONFIG"):
+        monkeypatch.delenv(name, raising=False)
+
+
 @pytest.fixture(scope="session")
 def real() -> Program:
     """The command of a real Consul: $CONSUL, or else Debian 11's."""

@@ -377,6 +377,7 @@ def test_kv_commands_import_no_file_parser():
     assert modules_imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
 
 
+@pytest.mark.usefixtures("without_coverage")
 def test_rare_modules_are_imported_lazily():
     """Together they would add a megabyte to each idle agent."""
     rare = {
@@ -403,6 +404,7 @@ def test_startup_stays_within_dataclass_budget():
     assert int(stdout) <= 5
 
 
+@pytest.mark.usefixtures("without_coverage")
 def test_client_agent_imports_no_server_modules():
     of_servers = {"sqlite3", "pyconsul_agent.raft", "pyconsul_agent.state", "pyconsul_agent.server.node"}
     assert modules_imported_by("pyconsul_agent.app.process", of_servers) == []

@@ -83,6 +83,7 @@ def test_address_list_is_rejected():
     assert code == 1 and "CONSUL_HTTP_ADDR lists 2 agents" in err
 
 
+@pytest.mark.usefixtures("without_coverage")
 def test_healthcheck_imports_no_heavy_modules():
     program = (
         "import sys; from pyconsul_agent.cli.main import main; main(['healthcheck', '-http-addr=x']); "
