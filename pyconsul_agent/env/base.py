@@ -388,7 +388,7 @@ class Writer(asyncio.StreamWriter):
         super().__init__(transport, protocol, reader, loop)
         self._original_writer = original_writer
 
-    def __del__(self) -> None:
+    def __del__(self, warnings: object = None) -> None:
         """Do nothing. The owner closes the writer, and an unclosed transport emits its own warning."""
 
     def write(self, data: bytes | bytearray | memoryview) -> None:

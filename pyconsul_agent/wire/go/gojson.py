@@ -32,7 +32,7 @@ from pyconsul_agent.wire.go.gotypes import format_duration
 try:
     import orjson
 except ImportError:  # the pure Python fallback produces the same bytes, but is slower
-    orjson = None  # type: ignore[assignment]
+    orjson = None  # type: ignore[assignment, unused-ignore]
 
 Render = Callable[[Any], Any]
 
@@ -219,9 +219,10 @@ def _dump_fast(value: Any) -> bytes | None:
     if orjson is None:
         return None
     try:
-        return orjson.dumps(value)
+        encoded: bytes = orjson.dumps(value)
     except TypeError:
         return None
+    return encoded
 
 
 def _dump_slowly(value: Any) -> str:
