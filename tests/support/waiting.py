@@ -1,7 +1,7 @@
 """Waits that poll for a condition. They return as soon as it is met, and raise on timeout with what they last saw.
 
-`wait_for` and `wait_for_value` block, and `eventually` is for code that runs on an event loop. Where a timeout is not a
-failure, branch on `holds_within`, or wrap a wait in `suppress(TimedOut)`.
+`wait_for` and `wait_for_value` block. `eventually` and `eventually_equals` are for code that runs on an event loop.
+Where a timeout is not a failure, branch on `holds_within`, or wrap a wait in `suppress(TimedOut)`.
 """
 
 from __future__ import annotations
@@ -119,6 +119,18 @@ async def eventually(
         return last
     seen = await _result_of(detail) if detail else repr(last)
     raise TimedOut(_timeout_message(look, what, timeout_s, seen))
+
+
+async def eventually_equals(look: Look, expected: object, *, timeout_s: float = PATIENCE_S) -> None:
+    """Wait on the running loop until `look`, which may be async, returns `expected`. Raises TimedOut."""
+    last: object = None
+
+    async def matches() -> bool:
+        nonlocal last
+        last = await _result_of(look)
+        return last == expected
+
+    await eventually(matches, _source_of(look), timeout_s=timeout_s, detail=lambda: f"{last!r} is not {expected!r}")
 
 
 def holds_within(look: Look, timeout_s: float, *, every_s: float | None = None) -> bool:

@@ -25,14 +25,13 @@ from tests.support.mesh import (
     PATIENCE_S,
     ScriptedAgent,
     can_echo,
-    eventually,
     log_into,
     open_streams,
     serve_application,
 )
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.processes import OURS, ROOT
-from tests.support.waiting import wait_for
+from tests.support.waiting import eventually, eventually_equals, wait_for
 from tests.unit.cli.golden_support import CLOSED, replay
 
 pytestmark = pytest.mark.consul(connect={"enabled": True})
@@ -77,19 +76,19 @@ async def followed(consul, monkeypatch):
 async def test_proxy_tracks_registration_and_keeps_connections(followed):
     caller, proxy, local, _ = followed
     await caller.put(REGISTER, definition(local, local_bind(9191)))
-    await eventually(lambda: can_echo((HOST, 9191)))
+    await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
     async with open_streams((HOST, 9191)) as (reader, writer):
         writer.write(b"1")
         assert await reader.read(1) == b"1"
         await caller.put(REGISTER, definition(local, local_bind(9192), port=21001))
-        await eventually(lambda: can_echo((HOST, 9192)))
+        await eventually(lambda: can_echo((HOST, 9192)), timeout_s=PATIENCE_S)
         assert set(proxy.listeners.routes) == {(HOST, 9192), (HOST, 21001)} and not await can_echo((HOST, 9191))
         await caller.put(REGISTER, definition((HOST, 1), local_bind(9192), port=21001))
-        await eventually(lambda: can_echo((HOST, 9192)), False)
+        await eventually_equals(lambda: can_echo((HOST, 9192)), False, timeout_s=PATIENCE_S)
         await caller.put(REGISTER, definition(local, local_bind(9192), service="api"))
-        await eventually(lambda: can_echo((HOST, 9192)))
+        await eventually(lambda: can_echo((HOST, 9192)), timeout_s=PATIENCE_S)
         await caller.put("/v1/agent/service/deregister/proxy")
-        await eventually(lambda: proxy.listeners.routes, {})
+        await eventually_equals(lambda: proxy.listeners.routes, {}, timeout_s=PATIENCE_S)
         writer.write(b"2")
         assert await reader.read(1) == b"2"
 
@@ -105,21 +104,21 @@ async def test_busy_port_is_retried_while_socket_upstream_serves(followed, tmp_p
     with socket.create_server((HOST, 9191)):
         unix = {"LocalBindSocketPath": path, "LocalBindSocketMode": "0600"}
         await caller.put(REGISTER, definition(local, local_bind(9191), query | unix))
-        await eventually(lambda: can_echo(path))
+        await eventually(lambda: can_echo(path), timeout_s=PATIENCE_S)
         assert os.stat(path).st_mode & 0o777 == 0o600 and "address already in use" in "".join(lines)
-    await eventually(lambda: can_echo((HOST, 9191)))
+    await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
 
 
 @needs_loopback_addresses
 async def test_proxy_recovers_after_agent_restart(consul, followed):
     caller, _, local, _ = followed
     await caller.put(REGISTER, definition(local, local_bind(9191)))
-    await eventually(lambda: can_echo((HOST, 9191)))
+    await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
     await consul.kill()
-    await eventually(lambda: can_echo((HOST, 9191)), False)
+    await eventually_equals(lambda: can_echo((HOST, 9191)), False, timeout_s=PATIENCE_S)
     await consul.restart()
     await caller.put(REGISTER, definition(local, local_bind(9191)))  # an embedded agent forgets its services
-    await eventually(lambda: can_echo((HOST, 9191)))
+    await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
 
 
 async def test_starting_proxy_survives_outage_after_first_response(monkeypatch):
@@ -189,16 +188,16 @@ async def test_command_registers_and_deregisters_on_signal(consul):
         line += f" -upstream=db:{HOST}:9191 -register -register-id=a -log-json"
         with subprocess.Popen([*OURS, *line.split()], stdout=subprocess.PIPE, cwd=ROOT) as process:
             try:
-                await eventually(lambda: can_echo((HOST, 9191)))
+                await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
                 assert await registered() == ["db-proxy-a"]
                 async with open_streams((HOST, 9191)) as (reader, writer):
                     writer.write(b"1")
                     await reader.readexactly(1)
                     process.send_signal(signal.SIGTERM)
-                    await eventually(registered, [])
+                    await eventually_equals(registered, [], timeout_s=PATIENCE_S)
                     process.send_signal(signal.SIGINT)
                     assert await reader.read() == b""
-                await eventually(process.poll, 0)
+                await eventually_equals(process.poll, 0, timeout_s=PATIENCE_S)
             finally:
                 process.kill()
             assert "Waiting for connections to close" in [

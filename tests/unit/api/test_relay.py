@@ -23,12 +23,12 @@ from tests.support.mesh import (
     ScriptedAgent,
     can_echo,
     echo,
-    eventually,
     log_into,
     open_streams,
     serve_application,
 )
 from tests.support.platforms import needs_loopback_addresses
+from tests.support.waiting import eventually_equals
 
 pytestmark = needs_loopback_addresses
 
@@ -46,7 +46,7 @@ async def run_proxy(handler=echo, *, upstream="db", timeout_s=PATIENCE_S):
         outbound = Listener(UPSTREAM, Upstream(upstream, connect_timeout_s=timeout_s))
         await proxy.apply(ProxyConfig("db", (inbound, outbound)))
         yield agent, proxy
-        await eventually(lambda: proxy.listeners.connections, 0)
+        await eventually_equals(lambda: proxy.listeners.connections, 0, timeout_s=PATIENCE_S)
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
@@ -90,7 +90,7 @@ async def test_application_can_send_first_and_half_close():
         assert await reader.read() == b"hello"
         writer.write(bytes(100_000))
         writer.write_eof()
-        await eventually(lambda: received_sizes, [100_000])
+        await eventually_equals(lambda: received_sizes, [100_000], timeout_s=PATIENCE_S)
 
 
 async def test_slow_application_applies_backpressure():
@@ -125,7 +125,7 @@ async def test_caller_disconnect_ends_endless_response():
         async with open_streams(UPSTREAM) as (reader, _):
             await reader.readexactly(1)
             assert proxy.listeners.connections == 2
-        await eventually(lambda: proxy.listeners.connections, 0)
+        await eventually_equals(lambda: proxy.listeners.connections, 0, timeout_s=PATIENCE_S)
 
 
 @pytest.mark.parametrize("uvloop", [False, True])
