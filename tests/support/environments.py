@@ -11,8 +11,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from scripts.lib.interpreter import SUPPORTED
 from tests.support.downloads import run_download
+from tests.support.interpreter import SUPPORTED
 from tests.support.programs import cache
 
 PYTHON_INSTALL_DIRS = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))

@@ -11,9 +11,9 @@ from collections import Counter
 import pytest
 import yaml
 
-from scripts.lib import interpreter, runner
+from scripts.lib import runner
 from scripts.lib.stages import Command, Stage
-from tests.support import environments
+from tests.support import environments, interpreter
 from tests.support.processes import ROOT
 
 PASSED_CASE = '<testcase name="a"/>'
@@ -149,7 +149,7 @@ def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
     assert (done.returncode, done.stdout) == (0, f"3.12 runs {script} --help\n")
 
 
-@pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "scripts/lib/interpreter.py"])
+@pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "tests/support/interpreter.py"])
 def test_launchers_parse_on_python_3_6(path):
     source = (ROOT / path).read_text()
     ast.parse(source, feature_version=(3, 6))
