@@ -15,11 +15,13 @@ TIMED_SCENARIOS = (
     "session/ttl",
 )  # fmt: skip
 """They wait in real time, or their answers change when a step comes a second late."""
-BOTH_PATHS = pytest.mark.parametrize("switch", ["1", "0"], ids=["shortcuts", "general"])
+BOTH_PATHS = pytest.mark.parametrize(
+    "switch", [pytest.param("1", id="shortcuts"), pytest.param("0", id="general", marks=pytest.mark.gate)]
+)
 
 
 def with_processes(version, name, switch):
-    """CI has each scenario of the default version that a busy machine cannot spoil, and all that need a machine."""
+    """The ci tier has the default version's scenarios that a busy machine cannot spoil, and all that run programs."""
     is_in_ci = name in RUN_PROGRAMS or (version == CONSUL_VERSION and switch == "1" and name not in TIMED_SCENARIOS)
     path = "shortcuts" if switch == "1" else "general"
     mark = pytest.mark.process if is_in_ci else pytest.mark.long

@@ -38,6 +38,7 @@ def active(agent):
     return roots["TrustDomain"], next(root["RootCert"] for root in roots["Roots"] if root["Active"])
 
 
+@pytest.mark.gate
 def test_restoring_ca_requires_key_file(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot save a.snap") == (0, "")

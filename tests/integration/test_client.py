@@ -151,6 +151,7 @@ def web():
         thread.join()
 
 
+@pytest.mark.gate
 async def test_registered_service_is_discoverable(running, web):
     async with running(), Consul(URL) as consul:
         watching = consul.watch_instances("web")

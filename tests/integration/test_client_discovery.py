@@ -376,6 +376,7 @@ with sync.Consul(sys.argv[1]) as consul:
 """
 
 
+@pytest.mark.gate
 def test_forked_child_has_own_watch(consul):
     consul.service("web", port=1)
     subprocess.run([sys.executable, "-c", FORK, consul.url], check=True, timeout=2 * PATIENCE_S)

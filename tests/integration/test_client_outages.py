@@ -144,6 +144,7 @@ os.wait()
 """
 
 
+@pytest.mark.gate
 def test_child_forked_during_outage_inherits_instances(consul):
     consul.service("stock", port=81)
     command = [sys.executable, "-c", FORK, consul.url]

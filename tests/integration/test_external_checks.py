@@ -6,6 +6,7 @@ from pyconsul_agent import Check, sync
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.gate
 @pytest.mark.consul(external_checks={"enabled": True})
 def test_agent_runs_external_checks_registered_by_client(consul):
     url = f"{consul.url}/v1/agent/self"

@@ -284,6 +284,7 @@ def test_large_anonymous_rpc_is_rejected_before_decoding(size):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_topology_cost_is_independent_of_hidden_instances():
     async def scenario(site):
         walk = await Walk.start(site)

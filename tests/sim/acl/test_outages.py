@@ -142,6 +142,7 @@ def test_unreplicated_policy_still_denies():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_local_token_is_unknown_in_other_datacenters():
     async def scenario(site):
         primary, secondary = await two_datacenters(site, down_policy="allow")
@@ -153,6 +154,7 @@ def test_local_token_is_unknown_in_other_datacenters():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_cached_responses_do_not_wait_for_hung_servers():
     async def scenario(site):
         server = await site.server()

@@ -76,6 +76,7 @@ def test_client_calls_leader_directly_except_for_stale_and_blocking_reads(line, 
     example(scenario)
 
 
+@pytest.mark.gate
 def test_bad_request_keeps_leader_hint():
     async def scenario(site):
         await until_hint_is_leader(site)
@@ -102,6 +103,7 @@ def test_stale_hint_is_corrected_on_rebalance(monkeypatch):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_hint_follows_transfer_without_failed_writes():
     async def scenario(site):
         await until_hint_is_leader(site)
@@ -114,6 +116,7 @@ def test_hint_follows_transfer_without_failed_writes():
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("first", ["leader", "follower"])
 def test_frozen_leader_is_avoided_after_one_failed_write(first):
     async def scenario(site):
@@ -150,6 +153,7 @@ def test_unreachable_leader_is_called_through_follower():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_follower_reporting_forwarding_error_is_not_avoided():
     async def scenario(site):
         await until_hint_is_leader(site)

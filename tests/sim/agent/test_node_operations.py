@@ -75,6 +75,7 @@ def test_drain_is_attributed_to_caller_and_outlives_token():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_failed_operation_changes_nothing_and_reports_reason():
     async def scenario(site):
         _, client = await start(site)

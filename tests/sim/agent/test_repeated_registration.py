@@ -26,6 +26,7 @@ async def check_status(run):
     return (await run.json("server1", "/v1/agent/checks"))["service:web"]["Status"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("again", [REGISTER, "/v1/agent/reload"])
 def test_unchanged_check_keeps_counter_and_schedule(again):
     async def scenario(run, target):

@@ -20,6 +20,7 @@ DEFINITION = {"HTTP": URL, "Interval": "5s", "Expect": EXPECT}
 ROW = {"CheckID": "c", "ServiceID": "db", "Definition": DEFINITION}
 
 
+@pytest.mark.gate
 def test_expectations_survive_restart():
     async def scenario(run):
         service = {"Name": "web", "Check": DEFINITION}

@@ -146,6 +146,7 @@ def test_last_check_run_is_written_to_kv_once_per_minute():
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_status_is_written_immediately_and_output_deferred(monkeypatch):
     proposals, propose = [], txn.propose
     monkeypatch.setattr(txn, "propose", lambda *args, **kwargs: proposals.append(args) or propose(*args, **kwargs))
@@ -202,6 +203,7 @@ def test_changed_definition_replaces_old_one():
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_partitioned_runner_stops_and_resumes():
     async def scenario(run, target):
         for number in range(10):
@@ -222,6 +224,7 @@ def test_partitioned_runner_stops_and_resumes():
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_runner_with_documented_permissions_updates_only_writable_checks():
     async def scenario(site):
         server = await site.server()
@@ -250,6 +253,7 @@ def test_runner_with_documented_permissions_updates_only_writable_checks():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_inaccessible_check_turns_critical_with_reason():
     async def scenario(site):
         server = await site.server()
@@ -285,6 +289,7 @@ def test_checks_turn_critical_when_runner_token_lacks_permissions():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_checks_turn_critical_after_last_runner_is_gone():
     async def scenario(site):
         server = await site.server()
@@ -308,6 +313,7 @@ def test_checks_turn_critical_after_last_runner_is_gone():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_active_runner_deletes_report_of_departed_one(monkeypatch):
     async def scenario(run, target):
         async def reports():
@@ -399,6 +405,7 @@ def test_udp_check_is_rejected_if_catalog_drops_address():
     with_target(scenario, present_version="1.10.11")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("restarts", [False, True])
 def test_check_stripped_by_consul_leader_is_not_written_back(monkeypatch, restarts):
     async def scenario(run, target):

@@ -201,6 +201,7 @@ def test_early_reload_keeps_status_of_unchanged_checks_only():
     with_web(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("after_s", [0, 4], ids=["before the first result", "after it"])
 def test_reregistration_after_restart_keeps_instances_visible(after_s):
     async def scenario(run, web):

@@ -105,6 +105,7 @@ def test_t_cluster_survives_network_change(key):
     run_example(scenario, seed=52, search_network=True, **({"encrypt": key} if key else {}), **IMAGE)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("moves", [False, True], ids=["same address", "new address"])
 def test_t_replacement_container_reclaims_name(moves):
     """A client that lost its data and is back within a second, under its old name with a new ID, has the name."""
@@ -136,6 +137,7 @@ def test_t_replacement_container_reclaims_name(moves):
     run_example(scenario, seed=53, **IMAGE)
 
 
+@pytest.mark.gate
 def test_t_renamed_agent_replaces_old_node():
     """An agent that returns under another name, with its ID, at once: it keeps trying, and the old name goes."""
 
@@ -279,6 +281,7 @@ def test_t_new_leader_removes_replaced_server():
     run_example(scenario, seed=62, **IMAGE)
 
 
+@pytest.mark.gate
 def test_t_join_is_retried_until_server_is_found():
     """A join that succeeded but led to no server is repeated."""
 

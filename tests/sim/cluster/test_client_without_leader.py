@@ -55,6 +55,7 @@ def separate_servers(run):
         run.world.network.cut(server.host, servers[position - 1].host)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_isolated", [False, True], ids=["no leader", "isolated server"])
 def test_table_logs_start_and_end_of_outage_once(caplog, is_isolated):
     caplog.set_level(logging.INFO, LOG.name)
@@ -79,6 +80,7 @@ def test_table_logs_start_and_end_of_outage_once(caplog, is_isolated):
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_table_does_not_log_an_election_that_coincides_with_its_check(caplog):
     caplog.set_level(logging.INFO, LOG.name)
 
@@ -95,6 +97,7 @@ def test_table_does_not_log_an_election_that_coincides_with_its_check(caplog):
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_live_settings_report_a_missing_leader(caplog):
     class Shop(BaseModel):
         color: str

@@ -20,6 +20,7 @@ from tests.sim.cluster_support import FAST, another_leader, run_example
 ROOT = Path(__file__).resolve().parents[3]
 
 
+@pytest.mark.gate
 def test_example_cluster_walkthrough_passes():
     async def walk(run):
         leader = run.cluster.leader
@@ -57,6 +58,7 @@ def test_example_cluster_walkthrough_passes():
     run_example(walk)
 
 
+@pytest.mark.gate
 def test_leader_crash_loses_no_acknowledged_write():
     async def scenario(run):
         old = await run.cluster.ready()
@@ -101,6 +103,7 @@ def test_partitioned_leader_stops_serving_default_reads():
     run_example(scenario, seed=3)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("power_loss", [False, True], ids=["kill", "power"])
 def test_full_restart_keeps_all_data(power_loss):
     async def scenario(run):
@@ -119,6 +122,7 @@ def test_full_restart_keeps_all_data(power_loss):
     run_example(scenario, seed=4)
 
 
+@pytest.mark.gate
 def test_killed_client_is_marked_failed_and_recovers():
     async def scenario(run):
         run.nodes["client1"].kill()
@@ -183,6 +187,7 @@ def test_different_seeds_give_different_runs():
     assert run_seed(1, PROFILES["quick"]).digest != run_seed(2, PROFILES["quick"]).digest
 
 
+@pytest.mark.gate
 def test_agent_write_reaches_catalog_before_response():
     async def scenario(run):
         changes = [
@@ -201,6 +206,7 @@ def test_agent_write_reaches_catalog_before_response():
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_session_can_be_created_as_soon_as_writes_succeed():
     """In the first moment too, when the leader has yet to come to the node's registration."""
 

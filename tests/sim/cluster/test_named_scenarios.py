@@ -58,6 +58,7 @@ async def row(run, node, key):
 # --- the disk -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_t_fsync_failure_is_fatal():
     """Who met one failed write stops, though the next would succeed; nothing acknowledged is lost."""
 
@@ -84,6 +85,7 @@ def test_t_fsync_failure_is_fatal():
     run_example(scenario, seed=21)
 
 
+@pytest.mark.gate
 def test_t_startup_on_full_disk_fails_cleanly():
     """A start that cannot write ends with one clear line and harms nothing; with room again the next one succeeds."""
 
@@ -114,6 +116,7 @@ def test_t_startup_on_full_disk_fails_cleanly():
     run_example(scenario, seed=22)
 
 
+@pytest.mark.gate
 def test_t_server_with_old_disk_catches_up():
     """A server that comes back with an older copy of its disk is filled again while the others live.
 
@@ -153,6 +156,7 @@ def test_t_server_with_old_disk_catches_up():
 # --- the old leader -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_t_resumed_leader_serves_no_stale_read():
     """A stopped leader that runs again answers what it was asked meanwhile from the new state, or not at all."""
 
@@ -176,6 +180,7 @@ def test_t_resumed_leader_serves_no_stale_read():
     run_example(scenario, seed=24)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("multiplier", [1, 10], ids=["before gossip gives it up", "afterwards"])
 def test_calls_to_unresponsive_leader_end_after_failover(multiplier):
     """Else their connections fill a caller's `http_max_conns_per_client` until a keepalive fails."""
@@ -244,6 +249,7 @@ def test_t_write_is_applied_at_most_once():
 # --- the state machine --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_t_apply_is_deterministic():
     """Servers whose clocks and configurations differ reach the same state from the same commands."""
 
@@ -269,6 +275,7 @@ def test_t_apply_is_deterministic():
     run_example(scenario, seed=26, node_meta={"rack": "r1"})
 
 
+@pytest.mark.gate
 def test_t_apply_error_is_not_fatal():
     """A committed command that cannot be applied is refused, everywhere and after every restart, and stops nobody."""
 
@@ -291,6 +298,7 @@ def test_t_apply_error_is_not_fatal():
     run_example(scenario, seed=27)
 
 
+@pytest.mark.gate
 def test_t_unknown_entry_is_skipped_if_marked_ignorable():
     """What a newer peer marks as skippable is passed over by all; tests/unit shows that anything else stops."""
 
@@ -368,6 +376,7 @@ def test_t_duplicate_server_id_is_rejected():
     run_example(scenario, seed=30)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("moved", [2, 3])
 def test_t_two_new_ips_and_t_all_new_ips(moved):
     """Servers that come back with other addresses lead within 10 s; their gossip has scenario files of these names."""
@@ -474,6 +483,7 @@ def test_t_watch_sees_last_write_across_failover():
     run_example(scenario, seed=33)
 
 
+@pytest.mark.gate
 def test_t_watch_returns_lower_index_after_restore():
     """A restore takes indexes back: who waits with a later one is answered at once with the earlier."""
 
@@ -514,6 +524,7 @@ def test_t_watch_ignores_unrelated_writes():
     run_example(scenario, seed=35)
 
 
+@pytest.mark.gate
 def test_t_watch_on_future_index_times_out():
     """An index that has not come yet waits for its time and gets the true one, which is lower."""
 
@@ -555,6 +566,7 @@ def test_t_session_ttl_survives_failover():
     run_example(scenario, seed=37)
 
 
+@pytest.mark.gate
 def test_t_lock_delay_survives_failover():
     """The delay after a lost lock is kept by a leader that was elected meanwhile."""
 

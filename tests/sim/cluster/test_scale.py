@@ -14,6 +14,7 @@ def test_operation_cost_is_constant_at_tenfold_size(cause):
     assert [cost for cost in costs if not cost.holds] == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("streaming", [True, False])
 def test_service_change_reaches_50_agents_within_1s(streaming):
     assert 0 < fan_out(50, streaming=streaming).virtual_s <= SEEN_WITHIN_S

@@ -86,6 +86,7 @@ def test_expiry_warning_appears_only_when_renewal_is_overdue():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_client_renews_quickly_when_restore_removes_root():
     async def scenario(site):
         server, client = await started(site)

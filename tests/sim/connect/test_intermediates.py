@@ -31,6 +31,7 @@ def provider_states(api):
     return api.node.server.machine.store.tables.ca_provider.scan()
 
 
+@pytest.mark.gate
 def test_secondary_follows_rotation_and_signs_without_primary():
     async def scenario(site):
         primary = await site.server(connect=ON)

@@ -54,6 +54,7 @@ def test_auth_method_logs_in_again_only_on_expiry_or_revocation():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_leaf_requests_do_not_retry_denied_login():
     async def scenario(site):
         vault = await start_vault(site)

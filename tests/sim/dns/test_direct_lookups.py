@@ -159,6 +159,7 @@ def test_common_queries_bypass_handlers_with_same_metrics(place, counted):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_node_address_tracks_catalog_and_token():
     async def scenario(site):
         secret, data = await site.api.token(PARTIAL_READ_RULES), question("N1.node.consul.")
@@ -172,6 +173,7 @@ def test_node_address_tracks_catalog_and_token():
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["follower", "client before follower"])
 def test_stale_catalog_is_counted_and_limited_by_max_stale(place, counted):
     async def scenario(site):
@@ -203,6 +205,7 @@ def test_malformed_query_matches_or_falls_back_to_general_parser():
     assert parsed_count > 500
 
 
+@pytest.mark.gate
 def test_excess_idle_rpc_streams_close_after_query_burst():
     async def scenario(site):
         node = site.place("client before leader")

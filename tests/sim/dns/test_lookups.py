@@ -16,6 +16,7 @@ async def register(run, node, last):
     assert answer.status == 200, answer
 
 
+@pytest.mark.gate
 def test_empty_non_terminals_return_nodata():
     async def scenario(run):
         exist = ("", "service.", "node.", "dc1.", "service.dc1.", "_tcp.service.", "_tcp.", "nearest.", "addr.dc1.")
@@ -115,6 +116,7 @@ def test_leaderless_responses_honor_max_stale(max_stale):
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"max_stale": max_stale})
 
 
+@pytest.mark.gate
 def test_client_cache_answers_without_servers():
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)

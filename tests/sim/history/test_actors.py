@@ -4,6 +4,8 @@ import asyncio
 import json
 from types import SimpleNamespace
 
+import pytest
+
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.record import set_frozen_fields
 from pyconsul_agent.sim.cluster import HTTP_PORT
@@ -27,6 +29,7 @@ def subject(row):
     return row["Kind"], row["Action"], row.get("Key") or row.get("CheckID") or row.get("ServiceID") or row.get("Name")
 
 
+@pytest.mark.gate
 def test_writes_of_deleted_token_are_searchable_after_restart():
     async def scenario(site):
         server = await site.server(history=ALL_VALUES, connect={"enabled": True}, limits={"kv_max_value_size": 2**20})

@@ -234,6 +234,7 @@ def test_enrolled_cluster_keeps_all_values_by_default(flags, prefixes):
     enrollment_support.simulate(scenario)
 
 
+@pytest.mark.gate
 def test_forgetting_prefix_erases_values_and_is_recorded(monkeypatch):
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)

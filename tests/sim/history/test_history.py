@@ -115,6 +115,7 @@ def test_hidden_rows_do_not_leak_by_content_count_or_wakeup():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("from_files", [False, True])
 def test_large_delete_stays_on_one_page_and_stream_resumes_mid_commit(monkeypatch, from_files):
     if from_files:

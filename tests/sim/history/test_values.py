@@ -44,6 +44,7 @@ def disk_bytes(api):
     return b"".join(inode.data for inode in journal_files(api).values())
 
 
+@pytest.mark.gate
 def test_large_tree_rollback_is_atomic_and_skips_held_locks():
     async def scenario(site):
         server = await site.server(history=ALL_VALUES)

@@ -42,6 +42,7 @@ def test_cached_bytes_match_handler_and_track_changes(path, place):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_age_header_increases_during_server_outage():
     async def scenario(site):
         line = await site.line(site.client)
@@ -56,6 +57,7 @@ def test_age_header_increases_during_server_outage():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_revoked_caller_gets_no_cached_response():
     async def scenario(site):
         secret = await site.api.token(rule("service", "web", "read") + rule("node_prefix", "", "read"))
@@ -72,6 +74,7 @@ def test_revoked_caller_gets_no_cached_response():
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 def test_responses_are_not_cached_when_agent_cache_is_disabled():
     async def scenario(site):
         line = await site.line(site.client)

@@ -9,6 +9,7 @@ from tests.support.example_cluster import example
 RESTORE = b"PUT /v1/snapshot HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n3\r\n\x1f\x8b\x08\r\n"
 
 
+@pytest.mark.gate
 def test_malformed_restore_chunk_fails_fast_and_allows_retry():
     async def scenario(site):
         archive = (await site.api.ask("GET /v1/snapshot")).body
@@ -25,6 +26,7 @@ def test_malformed_restore_chunk_fails_fast_and_allows_retry():
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("place", "end"), [("client", "leave"), ("client", "stop"), ("follower", "stop")])
 def test_blocking_queries_return_on_shutdown(place, end):
     async def scenario(site):
@@ -38,6 +40,7 @@ def test_blocking_queries_return_on_shutdown(place, end):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_json_validation_matches_go():
     async def scenario(site):
         api = site.api

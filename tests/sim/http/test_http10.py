@@ -11,6 +11,7 @@ from tests.support.example_cluster import WARM, example
 KEEP = b"Connection: Keep-Alive\r\n"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["leader", "client"])
 def test_http10_keep_alive_request_gets_keep_alive_header(place):
     async def scenario(site):
@@ -22,6 +23,7 @@ def test_http10_keep_alive_request_gets_keep_alive_header(place):
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("header", [b"", KEEP, b"Accept-Encoding: gzip\r\n"])
 def test_snapshot_is_unchunked_and_closes_connection(header):
     async def scenario(site):
@@ -36,6 +38,7 @@ def test_snapshot_is_unchunked_and_closes_connection(header):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_http10_request_gets_no_100_continue():
     async def scenario(site):
         line = await site.line(site.leader)

@@ -42,6 +42,7 @@ def test_reply_that_cannot_fit_is_refused_over_rpc_and_streamed_by_a_server(smal
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("small_agent", ["server", "client"])
 @pytest.mark.parametrize("form", ["{tree}&wait={number}s", "{tree}&index=1&wait={number}m", "{short_prefix}?recurse"])
 def test_reads_that_fit_only_one_at_a_time_all_succeed(small_agent, form):
@@ -93,6 +94,7 @@ def test_read_is_refused_if_the_memory_stays_in_use():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_client_with_96_mib_reads_8_mb_of_keys():
     async def scenario(site):
         server = await site.server()

@@ -80,6 +80,7 @@ async def put(run, key, size):
     return base64.b64encode(value).decode()
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("tokens", [1, 4])
 def test_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     async def scenario(run):
@@ -99,6 +100,7 @@ def test_large_key_is_decoded_rendered_and_compressed_once(work, tokens):
     run_example(scenario, acl=ACL)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("rows_max", [shared_json.ROWS_MAX, 1100])
 def test_chunked_tree_is_rendered_and_compressed_once(work, monkeypatch, rows_max):
     monkeypatch.setattr(shared_json, "ROWS_MAX", rows_max)

@@ -38,6 +38,7 @@ async def fill(api):
     await api.ok("POST /v1/query", {"Name": "q", "Service": {"Service": "web"}})
 
 
+@pytest.mark.gate
 def test_wan_addresses_are_translated_only_for_remote_datacenters():
     async def scenario(site):
         server = await site.server(translate_wan_addrs=True)

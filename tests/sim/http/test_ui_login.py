@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from pyconsul_agent.ops.cluster.enrollment.ui_enrolled import CODE_TTL_S, PREFIX
 from tests.sim.enrollment_support import simulate
 
@@ -35,6 +37,7 @@ def test_login_code_yields_one_expiring_token():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_login_code_needs_acl_write_and_expires_with_creator():
     async def scenario(site):
         node = await site.found()

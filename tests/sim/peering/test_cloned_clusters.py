@@ -40,6 +40,7 @@ async def imported_ports(site, seconds):
     return ports
 
 
+@pytest.mark.gate
 def test_clone_cannot_take_over_or_end_live_peering():
     async def scenario(east, west):
         copy = await restore_clone(east.lab, await snapshot_of_dialer(east, west))
@@ -54,6 +55,7 @@ def test_clone_cannot_take_over_or_end_live_peering():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("restarted", ["east", "west"])
 def test_clone_does_not_take_over_during_reconnect(restarted):
     async def scenario(east, west):
@@ -71,6 +73,7 @@ def test_clone_does_not_take_over_during_reconnect(restarted):
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("is_refused_first", "within_s"), [(False, 10), (True, 45)])
 def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, within_s):
     async def scenario(east, west):
@@ -88,6 +91,7 @@ def test_restored_cluster_resumes_peering_of_lost_original(is_refused_first, wit
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_new_token_moves_peering_to_clone():
     async def scenario(east, west):
         copy = await restore_clone(east.lab, await snapshot_of_dialer(east, west))

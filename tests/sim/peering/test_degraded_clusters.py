@@ -29,6 +29,7 @@ async def export_and_peer(east, west):
     await asyncio.sleep(1)
 
 
+@pytest.mark.gate
 def test_peering_is_not_active_when_updates_cannot_be_stored():
     async def scenario(east, west):
         await export_and_peer(east, west)
@@ -202,6 +203,7 @@ def test_oversized_instance_is_skipped_and_others_updated():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_peering_tokens_and_updates_include_server_wan_addresses():
     async def scenario(east, west):
         await export_and_peer(east, west)

@@ -37,6 +37,7 @@ async def establish(site, token, name="east"):
     return await site.said("POST /v1/peering/establish", {"PeerName": name, "PeeringToken": token})
 
 
+@pytest.mark.gate
 def test_imported_rows_are_separate_from_local_rows():
     async def scenario(east, west):
         client = west.add(ports={"dns": DNS_PORT})
@@ -125,6 +126,7 @@ def test_imported_rows_are_read_only():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_invalid_peering_token_is_rejected_and_not_stored(monkeypatch):
     monkeypatch.setattr(tokens, "TOKEN_LIFE_S", 60)
 
@@ -182,6 +184,7 @@ def test_disconnected_leader_lists_stored_imports():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("deleter", ["acceptor", "dialer"])
 def test_peering_fails_during_partition_and_deletion_reaches_peer_afterwards(deleter):
     async def scenario(east, west):

@@ -42,6 +42,7 @@ def bad_messages():
     }
 
 
+@pytest.mark.gate
 def test_invalid_message_closes_only_its_stream(monkeypatch):
     monkeypatch.setattr(importer, "INSTANCES_MAX", 10)
 

@@ -8,6 +8,7 @@ from tests.sim.address_changes_support import IMAGE, wait_for_one_cluster
 from tests.sim.cluster_support import run_example
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("disabled", [False, True])
 def test_rejoining_server_forces_election_only_without_prevote(disabled):
     async def scenario(run):
@@ -25,6 +26,7 @@ def test_rejoining_server_forces_election_only_without_prevote(disabled):
     run_example(scenario, raft_prevote_disabled=disabled)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("which", [0, 1])
 def test_third_server_leads_when_two_leave_together(which):
     async def scenario(run):

@@ -72,6 +72,7 @@ def test_stray_founder_stays_isolated_across_restart(restarts):
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_stray_founder_joins_after_raft_directory_is_deleted():
     async def scenario(run):
         stray = await found_another_cluster(run)
@@ -108,6 +109,7 @@ def test_foreign_log_without_log_id_is_rejected():
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_upgraded_cluster_gets_log_id_once_all_servers_are_up():
     async def scenario(run):
         leader = run.cluster.leader
@@ -219,6 +221,7 @@ def test_two_of_three_damaged_servers_require_manual_recovery():
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_single_server_keeps_damaged_log_and_fails_to_start():
     async def scenario(run):
         stray = await found_another_cluster(run)

@@ -60,6 +60,7 @@ def test_writes_resume_within_10s_of_leader_disk_hang():
     run_example(scenario, **DEFAULT_TIMING)
 
 
+@pytest.mark.gate
 def test_write_blocked_on_hung_disk_ends_on_handover():
     async def scenario(run):
         leader = run.cluster.leader
@@ -71,6 +72,7 @@ def test_write_blocked_on_hung_disk_ends_on_handover():
     run_example(scenario, **DEFAULT_TIMING)
 
 
+@pytest.mark.gate
 def test_leader_with_slow_disk_hands_over_once():
     async def scenario(run):
         leader, elections = run.cluster.leader, record_elections(run)
@@ -103,6 +105,7 @@ def test_slow_disks_cause_election_only_with_faster_quorum(leader_s, followers_s
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_three_second_disk_pause_causes_no_election():
     async def scenario(run):
         disk, elections = run.cluster.leader.host.disk, record_elections(run)

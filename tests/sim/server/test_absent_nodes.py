@@ -62,6 +62,7 @@ def test_server_removed_by_autopilot_regains_vote_and_keeps_lock(ttl):
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_health_checked_sessions_do_not_keep_removed_server_in_catalog():
     async def scenario(run):
         await with_session(run, run.nodes["client1"])

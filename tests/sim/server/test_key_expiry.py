@@ -96,6 +96,7 @@ def test_expiry_api_rejects_invalid_durations_and_enforces_acls():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_expiring_write_fails_with_older_server(monkeypatch):
     async def scenario(site):
         api = await site.server()

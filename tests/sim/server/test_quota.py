@@ -27,6 +27,7 @@ async def findings_by_kind(api):
     return {finding["Kind"]: finding for finding in (await api.ok("GET /v1/status/diagnosis"))["Findings"]}
 
 
+@pytest.mark.gate
 def test_full_server_rejects_growth_but_allows_locks_health_and_deletes(monkeypatch):
     monkeypatch.setattr(growth, "SMALL_TABLE_ROWS", 1)
 
@@ -225,6 +226,7 @@ def test_acl_denial_takes_precedence_over_quota_error():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restore_beyond_the_quota_succeeds_and_is_reported():
     archives = []
 

@@ -260,6 +260,7 @@ def test_cached_response_is_reused_across_tokens_and_unrelated_commits(place):
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 def test_anonymous_request_does_not_inherit_cached_token():
     async def scenario(site):
         line = await site.line(site.client)
@@ -289,6 +290,7 @@ def test_large_reply_needs_only_one_rpc():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_cache_distinguishes_1_from_true_in_merged_config():
     async def scenario(site):
         proxy = {"Service": "proxy", "Port": 1, "Kind": "connect-proxy", "Proxy": {"DestinationServiceName": "web"}}
@@ -316,6 +318,7 @@ def test_large_gzip_response_is_not_rendered_twice(place, monkeypatch):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_only_repeated_requests_are_cached_without_trial_budget(monkeypatch):
     monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
 

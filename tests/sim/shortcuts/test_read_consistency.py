@@ -61,6 +61,7 @@ def test_restore_invalidates_cached_replies(place, path):
     example(scenario)
 
 
+@pytest.mark.gate
 @READ_PATHS
 def test_read_does_not_join_already_sent_rpc(path):
     async def scenario(site):
@@ -81,6 +82,7 @@ def test_read_does_not_join_already_sent_rpc(path):
     example(scenario)
 
 
+@pytest.mark.gate
 @READ_PATHS
 def test_leader_serves_no_reads_after_lease_expires(path):
     async def scenario(site):

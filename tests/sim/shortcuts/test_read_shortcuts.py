@@ -131,6 +131,7 @@ def test_tracing_headers_do_not_affect_shortcut(place, path, counts, monkeypatch
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["leader", "client"])
 def test_cached_instance_json_tracks_health_and_parameters(place):
     async def scenario(site):
@@ -222,6 +223,7 @@ def test_responses_track_token_permissions_and_default_token(place):
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 def test_blocked_endpoints_and_rate_limits_apply_to_repeated_requests():
     async def scenario(site):
         line = await site.line(site.follower)
@@ -232,6 +234,7 @@ def test_blocked_endpoints_and_rate_limits_apply_to_repeated_requests():
     example(scenario, http_config={"block_endpoints": ["/v1/kv/private"]}, limits={"rpc_rate": 1, "rpc_max_burst": 20})
 
 
+@pytest.mark.gate
 def test_peer_read_returns_no_local_rows():
     async def scenario(site):
         outcomes = []
@@ -271,6 +274,7 @@ def test_connection_close_read_gets_same_response_and_closes(place, path, counts
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["leader", "client before leader"])
 def test_consistent_read_does_not_use_lease(place):
     async def scenario(site):
@@ -290,6 +294,7 @@ def test_consistent_read_does_not_use_lease(place):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_failed_leader_verification_returns_no_stale_data():
     async def scenario(site):
         line = await site.line(site.place("client before leader"))
@@ -301,6 +306,7 @@ def test_failed_leader_verification_returns_no_stale_data():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_pipelined_requests_stay_ordered_after_forwarding():
     async def scenario(site):
         line = await site.line(site.place("client before leader"))
@@ -317,6 +323,7 @@ def test_pipelined_requests_stay_ordered_after_forwarding():
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", ["follower", "client", "client before follower"])
 def test_in_flight_read_survives_leader_loss(place):
     async def scenario(site):
@@ -331,6 +338,7 @@ def test_in_flight_read_survives_leader_loss(place):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_unresponsive_server_delays_read_only_once():
     async def scenario(site):
         line = await site.line(site.place("client before follower"))
@@ -346,6 +354,7 @@ def test_unresponsive_server_delays_read_only_once():
     example(scenario, limits={"rpc_client_timeout": "1s"})
 
 
+@pytest.mark.gate
 def test_identical_concurrent_reads_share_rpc(counts):
     async def scenario(site):
         lines = [await site.line(site.follower) for _ in range(20)]
@@ -359,6 +368,7 @@ def test_identical_concurrent_reads_share_rpc(counts):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_reads_beyond_batch_size_get_correct_responses(counts):
     async def scenario(site):
         numbers = range(2 * BATCH_CALLS_MAX + 3)
@@ -376,6 +386,7 @@ def test_reads_beyond_batch_size_get_correct_responses(counts):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_responses_beyond_batch_size_reach_correct_clients():
     async def scenario(site):
         lines = [await site.line(site.leader) for _ in range(2 * RESPONSES_MAX + 3)]
@@ -392,6 +403,7 @@ def test_responses_beyond_batch_size_reach_correct_clients():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_batched_response_keeps_order():
     async def scenario(site):
         line = await site.line(site.leader)

@@ -76,6 +76,7 @@ def test_relayed_writes_match_general_path(behind):
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 def test_lock_delay_is_enforced():
     async def scenario(site):
         site.place("client before leader")
@@ -90,6 +91,7 @@ def test_lock_delay_is_enforced():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_only_one_concurrent_cas_write_wins():
     async def scenario(site):
         lines = [await site.line(site.client) for _ in range(4)]
@@ -103,6 +105,7 @@ def test_only_one_concurrent_cas_write_wins():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_write_is_not_resent_after_connection_loss():
     async def scenario(site):
         site.place("client before leader")
@@ -123,6 +126,7 @@ def test_write_is_not_resent_after_connection_loss():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_unsent_write_falls_back_to_general_path():
     async def scenario(site):
         line = await warm_line(site)
@@ -136,6 +140,7 @@ def test_unsent_write_falls_back_to_general_path():
     example(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("line", "body"),
     [
@@ -171,6 +176,7 @@ def test_each_server_decodes_a_write_once(line, body):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_abandoned_writes_do_not_accumulate_behind_stalled_server(monkeypatch):
     monkeypatch.setattr(yamux, "ACCEPT_BACKLOG", 4)
 

@@ -63,6 +63,7 @@ def test_each_watcher_keeps_own_timeout(place):
     example(scenario)
 
 
+@pytest.mark.gate
 def test_late_watcher_gets_no_outdated_reply():
     async def scenario(site):
         client, path = site.place("client before leader"), await path_that_blocks(site, "&raw")
@@ -86,6 +87,7 @@ def test_late_watcher_gets_no_outdated_reply():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_concurrent_consistent_reads_share_verification():
     async def scenario(site):
         with patch.object(Raft, "verify", autospec=True, side_effect=Raft.verify) as proofs:
@@ -95,6 +97,7 @@ def test_concurrent_consistent_reads_share_verification():
     example(scenario)
 
 
+@pytest.mark.gate
 def test_killing_agent_ends_pending_requests():
     async def scenario(site):
         (line,) = await start_watchers(site, site.client, await path_that_blocks(site), 1)

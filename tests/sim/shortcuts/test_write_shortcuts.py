@@ -114,6 +114,7 @@ def test_shortcut_writes_match_general_path(secured, fast):
     example(scenario, limits={"kv_max_value_size": 600}, **flags)
 
 
+@pytest.mark.gate
 def test_each_write_is_authorized_with_current_permissions(fast):
     async def scenario(site):
         secret = await site.api.token(rule("key", "a", "write") + rule("key", "b", "read"))
@@ -129,6 +130,7 @@ def test_each_write_is_authorized_with_current_permissions(fast):
     example(scenario, acl=ACLS)
 
 
+@pytest.mark.gate
 def test_write_shortcut_respects_block_endpoints(fast):
     async def scenario(site):
         assert [await compare_paths(site, fast, key) for key in "ab"] == [(200, False), (403, False)]
@@ -136,6 +138,7 @@ def test_write_shortcut_respects_block_endpoints(fast):
     example(scenario, http_config={"block_endpoints": ["/v1/kv/b"]})
 
 
+@pytest.mark.gate
 def test_write_address_allowlist_disables_shortcut(fast):
     async def scenario(site):
         assert await compare_paths(site, fast) == (200, False)
@@ -143,6 +146,7 @@ def test_write_address_allowlist_disables_shortcut(fast):
     example(scenario, http_config={"allow_write_http_from": ["10.0.0.200/32"]})
 
 
+@pytest.mark.gate
 def test_rate_limit_applies_to_shortcut(fast):
     async def scenario(site):
         line = await warm_line(site, fast)
@@ -167,6 +171,7 @@ def count_series_updates():
         yield counts
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("fails", [False, True])
 def test_metrics_match_general_path(fails, fast):
     async def scenario(site):
@@ -206,6 +211,7 @@ def test_write_without_quorum_is_neither_acknowledged_nor_retried(general, fast)
     example(scenario)
 
 
+@pytest.mark.gate
 @BOTH_PATHS
 def test_in_flight_write_fails_when_raft_stops(general, fast):
     async def scenario(site):
@@ -221,6 +227,7 @@ def test_in_flight_write_fails_when_raft_stops(general, fast):
     example(scenario)
 
 
+@pytest.mark.gate
 @BOTH_PATHS
 def test_write_commits_after_client_disconnect_and_next_write_succeeds(general, fast):
     async def scenario(site):
@@ -237,6 +244,7 @@ def test_write_commits_after_client_disconnect_and_next_write_succeeds(general, 
     example(scenario)
 
 
+@pytest.mark.gate
 @BOTH_PATHS
 def test_pipelined_and_split_requests_stay_ordered(general, fast):
     async def scenario(site):

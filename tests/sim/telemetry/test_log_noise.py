@@ -3,6 +3,8 @@
 import asyncio
 from unittest.mock import Mock
 
+import pytest
+
 from pyconsul_agent.agent.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
@@ -39,6 +41,7 @@ def test_connection_limit_is_logged_again_after_quiet_period():
     assert logged_clients == ["a", "b", "a"]
 
 
+@pytest.mark.gate
 def test_sync_denied_by_deleted_service_token_warns_only_after_delay():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})

@@ -2,10 +2,13 @@
 
 import asyncio
 
+import pytest
+
 from pyconsul_agent.telemetry.events import DEBUG
 from tests.sim.cluster_support import run_example
 
 
+@pytest.mark.gate
 def test_debug_monitor_logs_requests_without_tokens():
     async def scenario(run):
         await run.put("client1", "key", "value")

@@ -50,6 +50,7 @@ def test_default_version_never_silently_ignores_newer_query_parameters():
     with_agents(scenario, "")
 
 
+@pytest.mark.gate
 def test_newer_features_are_rejected_until_old_consul_server_leaves(monkeypatch):
     async def scenario(run):
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
@@ -86,6 +87,7 @@ def test_long_token_ttl_and_client_key_listing_depend_on_version(version, status
     with_agents(scenario, version, acl=ACLS, encrypt="pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=")
 
 
+@pytest.mark.gate
 def test_force_leave_wan_affects_only_wan_pool():
     async def scenario(run):
         path = "/v1/agent/force-leave/"

@@ -62,6 +62,7 @@ ENTRIES = {
 }
 
 
+@pytest.mark.gate
 def test_fields_are_accepted_until_older_server_joins(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)

@@ -178,6 +178,7 @@ def test_server_certificate_requires_stored_token():
     with_state("rich", scenario)
 
 
+@pytest.mark.gate
 def test_grpc_peering_reads_match_consul_recording():
     async def scenario(run, server):
         handlers, token = peering_methods(server._service.call), {"x-consul-token": ROOT}

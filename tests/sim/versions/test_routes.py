@@ -18,6 +18,7 @@ TRANSFER = "/v1/operator/raft/transfer-leader"
 PROXY = {"Kind": "connect-proxy", "Service": "web-proxy", "Port": 1, "Proxy": {"DestinationServiceName": "web"}}
 
 
+@pytest.mark.gate
 def test_leadership_transfers_to_named_or_any_server():
     async def scenario(run):
         old, target = run.cluster.leader, run.follower()

@@ -20,6 +20,7 @@ async def virtual(run, name):
     ]
 
 
+@pytest.mark.gate
 def test_sidecar_virtual_ip_is_stable_and_replicated():
     async def scenario(run):
         older_server = run.cluster.add("earlier", "10.0.0.31", server=True, retry_join=["10.0.0.11"], **MESH)
@@ -125,6 +126,7 @@ def test_newer_check_fields_are_never_rejected(version, later):
     with_agents(scenario, version)
 
 
+@pytest.mark.gate
 def test_peering_is_restored_on_new_server():
     async def scenario(run):
         leader = run.nodes["server1"]

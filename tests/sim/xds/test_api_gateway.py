@@ -57,6 +57,7 @@ async def table_index(api):
     return (await api.ask("GET /v1/config/http-route")).headers["x-consul-index"]
 
 
+@pytest.mark.gate
 def test_status_reports_missing_references_until_resolved():
     async def scenario(site):
         api = await site.server(**ON)
@@ -197,6 +198,7 @@ def test_private_key_is_visible_only_to_writers_and_its_gateways():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_listener_applies_tls_versions_and_requires_certificate():
     async def scenario(site):
         api = await site.server(**ON)

@@ -25,6 +25,7 @@ def ingress_entry(*names):
     return {**EDGE, "Listeners": listeners}
 
 
+@pytest.mark.gate
 def test_ingress_listeners_track_config_entry_and_unknown_service_is_logged_once():
     async def scenario(site):
         api = await site.server(**ON)
@@ -213,6 +214,7 @@ def test_rejected_listener_is_kept_only_until_intentions_change(proxy, listener)
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_each_rejected_resource_is_logged_once():
     async def scenario(site):
         api = await site.server(**ON)

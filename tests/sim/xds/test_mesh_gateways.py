@@ -76,6 +76,7 @@ def is_logged(site, text):
     return any(text in line and f" {site.leader.name} " in line for line in site.lab.log)
 
 
+@pytest.mark.gate
 def test_remote_failover_targets_have_own_sni_and_health():
     async def scenario(east, _):
         await east.ok(CONFIG, {"Kind": "proxy-defaults", "Name": "global", "MeshGateway": {"Mode": "local"}})
@@ -114,6 +115,7 @@ def test_remote_failover_targets_have_own_sni_and_health():
     simulate(scenario, **ON)
 
 
+@pytest.mark.gate
 def test_exported_service_uses_gateways_and_peer_roots():
     async def scenario(east, west):
         await peer(east, west)
@@ -288,6 +290,7 @@ async def export_db(east, west, *upstreams):
     await add_service(west, "web", *upstreams)
 
 
+@pytest.mark.gate
 def test_restart_and_root_rotation_change_only_secrets():
     async def scenario(east, west):
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"})
@@ -366,6 +369,7 @@ def test_peer_service_is_unhealthy_while_chain_target_is_down():
     simulate(scenario, **ON)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("flags", "prefixes"),
     [

@@ -97,6 +97,7 @@ async def destination(api, name, addresses, port, protocol="tcp"):
     await intend(api, name)
 
 
+@pytest.mark.gate
 def test_transparent_proxy_routing_follows_intentions_and_mesh_config_entry():
     async def scenario(site):
         server = await site.server(**ON)
@@ -145,6 +146,7 @@ def test_default_allow_makes_all_readable_services_upstreams():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
     async def scenario(site):
         api = await site.server(**ON)
@@ -215,6 +217,7 @@ def test_registration_cannot_steal_virtual_ip():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_direct_dial_is_opt_in_and_verifies_identity():
     async def scenario(site):
         api = await site.server(**ON)
@@ -239,6 +242,7 @@ def test_direct_dial_is_opt_in_and_verifies_identity():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_external_destinations_use_terminating_gateway_only_for_own_addresses():
     async def scenario(site):
         api = await site.server(**ON)
@@ -299,6 +303,7 @@ def test_plaintext_requires_permissive_and_transparent_mode():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_rebuilds_are_batched_for_proxy_with_many_upstreams(monkeypatch):
     rounds = []
     snapshot = ProxyWatch.snapshot
@@ -333,6 +338,7 @@ async def set_health(api, number, status):
     await api.ok("PUT /v1/catalog/register", {"Node": "far", "Address": "10.1.0.1", "Service": service, "Check": check})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("has_client", [False, True])
 def test_health_change_rebuilds_only_affected_upstream(has_client):
     async def scenario(site):
@@ -360,6 +366,7 @@ def test_health_change_rebuilds_only_affected_upstream(has_client):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_incremental_health_updates_match_fresh_stream():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")

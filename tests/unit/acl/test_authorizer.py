@@ -149,6 +149,7 @@ class Reference:
         return (max if access == "read" else min)(levels) >= LEVELS[access]
 
 
+@pytest.mark.gate
 @settings(max_examples=100, derandomize=True, deadline=None)
 @given(st.lists(RULES, max_size=3), st.booleans(), NAMES)
 def test_decisions_match_reference_model(policies, default_allow, name):

@@ -67,6 +67,7 @@ async def verdict(source, row):
     return services[0].service_name if services else "denied"
 
 
+@pytest.mark.gate
 def test_login_decisions_match_consul():
     async def verdicts():
         return {name: await verdict(source, row) for name, source, row in rows()}

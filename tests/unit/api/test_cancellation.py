@@ -126,6 +126,7 @@ async def test_cancelled_waiter_cleans_up_without_affecting_holder(consul, kind,
         assert await leftovers(consul) == before
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "registered"])
 async def test_connection_loss_at_any_write_cleans_up(consul, kind):
     class Breaking(Faulty):

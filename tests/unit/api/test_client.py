@@ -153,14 +153,17 @@ print(sorted({"asyncio", "aiohttp"} & set(sys.modules)))
 """
 
 
+@pytest.mark.gate
 def test_forked_child_shares_no_connections_locks_or_registrations(consul):
     run(FORK, **consul.env)
 
 
+@pytest.mark.gate
 def test_client_needs_no_unix_only_modules(consul):
     run(WINDOWS, **consul.env)
 
 
+@pytest.mark.gate
 def test_commands_import_no_event_loop():
     assert ast.literal_eval(run(COMMAND)) == []
 
@@ -304,6 +307,7 @@ print(rows.parser_for(acl_rows.Token)({"CreateTime": "2020-01-01T00:00:00Z"}).cr
 """
 
 
+@pytest.mark.gate
 def test_timestamps_parse_after_import_under_freezegun():
     assert run(FROZEN).strip() == "2020"
 

@@ -72,6 +72,7 @@ async def followed(consul, monkeypatch):
         await asyncio.wait([task])
 
 
+@pytest.mark.gate
 @needs_loopback_addresses
 async def test_proxy_tracks_registration_and_keeps_connections(followed):
     caller, proxy, local, _ = followed
@@ -109,6 +110,7 @@ async def test_busy_port_is_retried_while_socket_upstream_serves(followed, tmp_p
     await eventually(lambda: can_echo((HOST, 9191)), timeout_s=PATIENCE_S)
 
 
+@pytest.mark.gate
 @needs_loopback_addresses
 async def test_proxy_recovers_after_agent_restart(consul, followed):
     caller, _, local, _ = followed

@@ -166,6 +166,7 @@ os.wait()
 """
 
 
+@pytest.mark.gate
 def test_forked_child_receives_changes(consul):
     done = subprocess.run([sys.executable, "-c", FORK, consul.url], capture_output=True, text=True, timeout=PATIENCE_S)
     assert done.stdout == "2\n3\n", done.stderr

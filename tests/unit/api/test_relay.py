@@ -49,6 +49,7 @@ async def run_proxy(handler=echo, *, upstream="db", timeout_s=PATIENCE_S):
         await eventually_equals(lambda: proxy.listeners.connections, 0, timeout_s=PATIENCE_S)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("uvloop", [False, True])
 def test_connections_are_isolated_from_failing_ones(uvloop, monkeypatch):
     async def good(seed):

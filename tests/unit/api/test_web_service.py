@@ -92,6 +92,7 @@ signal.raise_signal(signal.SIGTERM)
 """
 
 
+@pytest.mark.gate
 def test_wsgi_uses_sync_client_and_keeps_default_signal_action(consul):
     done = subprocess.run([sys.executable, "-c", WSGI, consul.url], capture_output=True, text=True, timeout=60)
     assert (done.stdout, done.stderr, done.returncode) == ("warning\n", "", -signal.SIGTERM)
@@ -144,6 +145,7 @@ assert os.wait()[1] == 0
 """
 
 
+@pytest.mark.gate
 def test_forked_worker_sets_status_without_reregistering(consul):
     words = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", FORK_SCRIPT, consul.url]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)

@@ -81,6 +81,7 @@ def test_reload_replaces_watches():
     run(scenario)
 
 
+@pytest.mark.gate
 def test_reload_restarts_ttl_timers_and_keeps_status():
     async def scenario(harness):
         harness.agent._registry.update_ttl("alive", "passing", "fine")

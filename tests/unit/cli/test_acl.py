@@ -108,6 +108,7 @@ def test_token_is_not_lost_when_server_ignores_chosen_secret():
     assert "do not accept a custom secret" in err
 
 
+@pytest.mark.gate
 def test_bootstrap_after_reset_accepts_chosen_secret(agent):
     index = run("acl bootstrap")[2].partition("reset index: ")[2].strip(")\n")
     agent.log_path.with_name("acl-bootstrap-reset").write_text(f"\ufeff{index}\r\n7\r\n")  # the first number counts

@@ -377,6 +377,7 @@ def test_kv_commands_import_no_file_parser():
     assert modules_imported_by("pyconsul_agent.cli.commands.kv", {"pyconsul_agent.wire.go.gojson_reader"}) == []
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("without_coverage")
 def test_rare_modules_are_imported_lazily():
     """Together they would add a megabyte to each idle agent."""
@@ -392,6 +393,7 @@ def test_rare_modules_are_imported_lazily():
     assert modules_imported_by("pyconsul_agent.app.process, pyconsul_agent.server.node", rare) == []
 
 
+@pytest.mark.gate
 def test_startup_stays_within_dataclass_budget():
     """Defining a dataclass takes a millisecond. Use a `Record` instead."""
     script = (
@@ -404,12 +406,14 @@ def test_startup_stays_within_dataclass_budget():
     assert int(stdout) <= 5
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("without_coverage")
 def test_client_agent_imports_no_server_modules():
     of_servers = {"sqlite3", "pyconsul_agent.raft", "pyconsul_agent.state", "pyconsul_agent.server.node"}
     assert modules_imported_by("pyconsul_agent.app.process", of_servers) == []
 
 
+@pytest.mark.gate
 def test_plain_start_imports_no_enrollment_modules():
     names = ("config.enrolled", "structs.enrollment", "ops.cluster.enrollment", "wire.join_token")
     modules = "pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process, pyconsul_agent.server.node"

@@ -36,6 +36,7 @@ def site(tmp_path):
         yield test_site
 
 
+@pytest.mark.gate
 def test_apply_uses_dependency_order_and_export_round_trips(site, tmp_path):
     site.write(SETTINGS | {"kv/app/color~": "old", "kv/.git/HEAD": "x", "config/.web.hcl.swp": b"\0", "README": "x"})
     code, out, _ = site.apply("-dry-run")

@@ -32,6 +32,7 @@ def run_lock_command(consul, *flags):
             command.kill()
 
 
+@pytest.mark.gate
 def test_lost_lock_kills_process_group_and_exits_3(consul):
     with run_lock_command(consul) as command:
         consul.kv.delete("job/.lock")

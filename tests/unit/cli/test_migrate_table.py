@@ -152,6 +152,7 @@ def test_every_unsupported_feature_row_is_used_in_an_error():
     assert [row.name for row in Unsupported if f"Unsupported.{row.name}.refusal(" not in text] == []
 
 
+@pytest.mark.gate
 def test_unsupported_errors_come_only_from_table():
     allowed_phrases = [words for group in OTHER_REFUSALS.values() for words in group]
     offenders = []

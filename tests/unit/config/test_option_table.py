@@ -302,6 +302,7 @@ EDGE_VALUES = {
 }
 
 
+@pytest.mark.gate
 @settings(max_examples=150, deadline=None)
 @given(st.data())
 def test_unusual_numbers_parse_or_give_one_line_error(data):

@@ -114,6 +114,7 @@ def test_scanner_terminates_on_arbitrary_text(text):
     assert message.startswith("services[0]: a")
 
 
+@pytest.mark.gate
 def test_pathological_input_is_scanned_quickly():
     for text in ("[" * 100_000, "{" * 100_000, 'a="' + "${" * 50_000, "a=<<b\n" * 2_000, "/*" * 20_000, '"\\' * 50_000):
         with pytest.raises(ConfigError), add_error_locations(Origins((("f", text),))):

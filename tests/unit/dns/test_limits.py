@@ -110,6 +110,7 @@ def test_reply_from_wrong_address_is_ignored():
     recursive(work)
 
 
+@pytest.mark.gate
 def test_forwarded_query_ids_are_random():
     """10,000 questions with one id: every bit of the ids sent on is set in half of them."""
     query_ids = []

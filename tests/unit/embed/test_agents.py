@@ -56,6 +56,7 @@ async def test_agent_stops_when_block_raises():
         port.bind(address)
 
 
+@pytest.mark.gate
 @needs_loopback_addresses
 async def test_failed_start_reports_cause():
     async with Agent() as first:
@@ -108,6 +109,7 @@ async def test_pending_request_ends_on_stop(consul):
     assert time.monotonic() - started_at < 5 * SLOWNESS
 
 
+@pytest.mark.gate
 async def test_cluster_survives_leader_restart_and_reports_quorum_loss():
     async with Cluster(servers=3, clients=1) as cluster:
         (client,) = cluster.clients
@@ -190,6 +192,7 @@ def test_agent_outlives_starting_event_loop():
         asyncio.run(consul.stop())
 
 
+@pytest.mark.gate
 def test_agent_limit_rejects_only_new_agent():
     limits = resource.getrlimit(resource.RLIMIT_NOFILE)
     with contextlib.ExitStack() as stack:

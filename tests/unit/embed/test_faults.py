@@ -41,6 +41,7 @@ async def test_majority_continues_and_minority_catches_up(tls, tmp_path):
         assert await old.kv.get("a") == "2"
 
 
+@pytest.mark.gate
 def test_no_leader_without_majority(consul_cluster):
     for server in consul_cluster.servers[:2]:
         consul_cluster.partition(server)
@@ -48,6 +49,7 @@ def test_no_leader_without_majority(consul_cluster):
         consul_cluster.until_leader()
 
 
+@pytest.mark.gate
 def test_cluster_keeps_data_after_all_servers_restart(consul_cluster):
     consul_cluster.until_leader().kv.put("a", "1")
     for server in consul_cluster.servers:

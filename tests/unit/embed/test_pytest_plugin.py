@@ -181,6 +181,7 @@ def test_cluster(consul_cluster):
     assert f"{dead_url} did not respond" in output
 
 
+@pytest.mark.gate
 def test_project_fixture_with_same_name_is_preserved(tests):
     code = """
 import pytest, sys
@@ -290,6 +291,7 @@ async def test_it(agent, web, anyio_backend):
     assert outcome == {"passed": 2}, output
 
 
+@pytest.mark.gate
 def test_indirect_fixture_stays_sync_when_not_awaited(tests):
     code = """
 import pytest
@@ -369,6 +371,7 @@ def test_presented_version_is_configurable_and_in_header(tests, options, version
     assert f"pyconsul: the fixtures present Consul {header}\n" in output
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("options", "text"),
     [
@@ -404,6 +407,7 @@ def test_pytest_does_not_rewrite_installed_package_modules(tmp_path):
     assert done.returncode == 0, done.stdout
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("project", "is_warned"), [("[project]", False), ("[tool.pytest.ini_options]", True)])
 def test_unconfigured_project_gets_no_pytest_asyncio_warning(tmp_path, project, is_warned):
     (tmp_path / "pyproject.toml").write_text(project)

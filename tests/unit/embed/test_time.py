@@ -27,6 +27,7 @@ async def test_dict_check_uses_http_api_durations(consul):
     assert await web.status() == "critical"
 
 
+@pytest.mark.gate
 async def test_advancing_time_expires_ttl_checks_and_sessions(consul):
     web = await consul.service("web", ttl="30s")
     session = (await consul.send("PUT", "/v1/session/create", b'{"TTL": "60s"}')).json()["ID"]

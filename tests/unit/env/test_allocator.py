@@ -28,6 +28,7 @@ print(os.environ.get("PYTHONMALLOC"), Path("/proc/self/comm").read_text(), sys.a
 """
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("limit_bytes", "chosen", "expected"),
     [(256 * MIB, "", "malloc"), (256 * MIB, "pymalloc", "pymalloc"), (1024 * MIB, "", "None"), (None, "", "None")],

@@ -181,6 +181,7 @@ async def list_keys(node):
     }
 
 
+@pytest.mark.gate
 def test_rotated_key_survives_restart_with_old_config():
     async def scenario(world):
         cluster = Cluster(world)

@@ -2,6 +2,7 @@
 
 import random
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -148,6 +149,7 @@ MEMBER_EVENTS = st.builds(
 USER_EVENTS = st.builds(UserEvent, st.integers(1, 4), st.sampled_from("xy"), st.just(b""), st.booleans())
 
 
+@pytest.mark.gate
 @given(st.lists(st.tuples(MEMBER_EVENTS | USER_EVENTS, st.sampled_from([0.0, 0.4, 1.5])), max_size=30))
 def test_coalesced_events_give_same_final_state(steps):
     now, delivered, all_events = 0.0, [], []

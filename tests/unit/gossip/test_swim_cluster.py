@@ -60,6 +60,7 @@ def test_failure_in_pool_of_8_is_detected_within_20s(seed):
     assert 4.0 <= elapsed_s < 20.0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(3))
 def test_no_false_failures_at_20_percent_loss(seed):
     world = World(seed)

@@ -255,6 +255,7 @@ stream_messages = st.one_of(
 )
 
 
+@pytest.mark.gate
 @given(st.lists(packet_messages | stream_messages | st.binary(max_size=30), max_size=12))
 @settings(max_examples=150, deadline=None)
 def test_member_survives_arbitrary_messages(inputs):

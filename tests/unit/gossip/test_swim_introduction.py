@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
@@ -122,6 +124,7 @@ def time_until_one_that_missed_a_refutation_agrees(seed, steps):
     return world.seconds_until(lambda: doubter.serf.member("n1").status is MemberStatus.ALIVE, 60.0)
 
 
+@pytest.mark.gate
 def test_missed_refutation_is_delivered_directly():
     seeds = range(3)
     delays = [time_until_one_that_missed_a_refutation_agrees(seed, LAN.introduction_steps) for seed in seeds]

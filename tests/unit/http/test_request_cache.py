@@ -466,6 +466,7 @@ EDITS = st.lists(
 )
 
 
+@pytest.mark.gate
 @given(raw_requests(), raw_requests(), EDITS)
 def test_fast_path_matches_parser(first, second, edits):
     reader = Parsing()

@@ -150,6 +150,7 @@ def test_handshake_times_out(mine, begun):
         assert [pairs["error"] for _, pairs in warnings] == ["TLS handshake timed out"] * bool(mine.now.https)
 
 
+@pytest.mark.gate
 def test_thousands_of_half_open_handshakes_leave_others_unaffected():
     async def scenario(bench):
         connections = []

@@ -38,6 +38,7 @@ def import_cycle(package: Path) -> list[str]:
     return []
 
 
+@pytest.mark.gate
 def test_conformance_has_no_import_cycle():
     assert import_cycle(ROOT / "conformance") == []
 

@@ -24,6 +24,7 @@ def test_valid_histories_pass(block):
         assert judge(record_history(seed), NO_FAULTS) == [], f"seed {seed}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", PLANTS)
 def test_injected_fault_is_always_detected(name):
     injected_count = 0

@@ -165,6 +165,7 @@ def test_failed_restore_stops_server_without_exposing_state():
     simulate(scenario, count=1)
 
 
+@pytest.mark.gate
 def test_heartbeats_continue_under_apply_backlog(monkeypatch):
     monkeypatch.setattr(raft_apply, "BACKLOG_MAX", 3)
 

@@ -63,6 +63,7 @@ def test_checker_detects_skipped_log_check(monkeypatch):
     assert broken_within(100)
 
 
+@pytest.mark.gate
 def test_checker_detects_broken_lease_promise(monkeypatch):
     monkeypatch.setattr(election, "has_recent_leader", lambda s, candidate, now: False)
     monkeypatch.setattr(election, "is_bound_by_lease", lambda s, candidate, now: False)

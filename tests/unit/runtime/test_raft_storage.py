@@ -675,6 +675,7 @@ async def written_in_batches(tmp_path):
     return storage, last_indexes
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["torn", "zero"])
 def test_t_torn_tail_is_discarded_and_t_zero_tail_is_discarded(tmp_path, kind):
     """A write-ahead log cut or zeroed at any place gives whole transactions, the first ones, and never half of one.

@@ -121,6 +121,7 @@ def test_stable_since_resets_on_health_change():
     assert well["c"].stable_since == START
 
 
+@pytest.mark.gate
 @given(st.text())
 def test_any_last_contact_string_parses(text):
     assert parse_last_contact(text) == -1 or parse_last_contact(text) >= 0 or text.lstrip().startswith("-")

@@ -103,6 +103,7 @@ def splitter_chain(count):
     return entries
 
 
+@pytest.mark.gate
 def test_deep_splitter_chain_is_rejected_before_stack_overflow():
     store, texts = Store(), set()
     for index, body in enumerate(splitter_chain(150), 1):

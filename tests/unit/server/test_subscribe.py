@@ -196,6 +196,7 @@ async def test_subscriptions_fail_while_restore_is_pending(world):
     world.settled = True
 
 
+@pytest.mark.gate
 @in_world
 async def test_large_instance_list_arrives_intact_with_small_windows(world):
     world.write(*(register("web", number, meta={"k": "v" * 400}) for number in range(500)))
@@ -385,6 +386,7 @@ def test_feeds_are_bounded_and_idle_ones_evicted(monkeypatch):
     run(main())
 
 
+@pytest.mark.gate
 @in_world
 async def test_ping_and_settings_flood_closes_connection(world):
     for flood in (b"\0\0\x08\x06\0\0\0\0\0" + bytes(8), b"\0\0\0\x04\0\0\0\0\0", b"\0\0\x04\x08\0\0\0\0\0\0\0\0\x01"):
@@ -396,6 +398,7 @@ async def test_ping_and_settings_flood_closes_connection(world):
             assert isinstance(last, ConnectionTerminated) and last.error_code == ErrorCodes.ENHANCE_YOUR_CALM
 
 
+@pytest.mark.gate
 @in_world
 async def test_rapid_reset_closes_connection(world):
     async with world.raw() as client:

@@ -25,10 +25,12 @@ def test_join_and_death_reach_100_members_in_time():
     assert measurement.false_failures == 0
 
 
+@pytest.mark.gate
 def test_member_cpu_use_is_bounded_in_large_pool():
     assert pool_measure.cpu_percent_at_rest(1, 60, 5.0) <= pool_measure.CPU_PERCENT_MAX
 
 
+@pytest.mark.gate
 def test_member_memory_use_is_bounded():
     assert pool_measure.bytes_per_member(200) <= pool_measure.MEMBER_BYTES_MAX
 
@@ -68,6 +70,7 @@ def test_regression_seeds_pass(seed):
     assert not outcome.is_split
 
 
+@pytest.mark.gate
 def test_same_seed_gives_same_run():
     first, second = run_faults(5), run_faults(5)
     assert first.done == second.done
@@ -99,6 +102,7 @@ def test_resumed_member_declares_no_false_failures():
     assert not world.disagreements()
 
 
+@pytest.mark.gate
 def test_stalled_member_fails_and_recovers():
     world, agents = pool(8)
     world.run(5)

@@ -70,6 +70,7 @@ def test_different_seeds_give_different_digests():
     assert digest_of(1) != digest_of(2)
 
 
+@pytest.mark.gate
 def test_digests_do_not_depend_on_the_hash_seed():
     code = "from tests.unit.sim.test_world import digest_of; print(digest_of(3))"
     digests = {

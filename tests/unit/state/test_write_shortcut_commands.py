@@ -65,6 +65,7 @@ def history(*, general):
     return observations
 
 
+@pytest.mark.gate
 def test_shortcut_set_matches_transaction():
     with patch.object(kv, "set_value", wraps=kv.set_value) as fast:
         assert history(general=False) == history(general=True)

@@ -24,6 +24,7 @@ def test_arbitrary_bytes_are_parsed_rejected_or_dropped(data):
         dns.parse_message(data)
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80), st.integers(0, 2), st.integers(0, 1))
 def test_fuzzed_query_with_valid_header_never_raises(data, additional, answers):

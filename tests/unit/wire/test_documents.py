@@ -122,6 +122,7 @@ def test_comment_ends_at_carriage_return():
     assert parse_document(b"# why\ra = 1\rb = 2\r", "hcl") == ({"a": 1, "b": 2}, [])
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=60) | st.text(alphabet='{}[]",:/*#\\\n a1', max_size=40).map(str.encode))
 def test_fuzzed_document_raises_only_decode_error(data):

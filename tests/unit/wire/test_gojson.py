@@ -88,6 +88,7 @@ def test_pretty_format_matches_go():
     )
 
 
+@pytest.mark.gate
 @given(values)
 def test_encoding_is_identical_with_and_without_orjson(value):
     fast = encode(value)
@@ -104,11 +105,13 @@ plain_values = st.recursive(
 )
 
 
+@pytest.mark.gate
 @given(plain_values, st.booleans())
 def test_encoding_round_trips(value, pretty):
     assert json.loads(encode(value, pretty=pretty), parse_int=float) == value
 
 
+@pytest.mark.gate
 @given(values)
 def test_output_cannot_close_script_element(value):
     assert not set(encode(value)) & set(b"<>&")

@@ -154,6 +154,7 @@ def test_packet_parts_share_decompression_limit():
     assert len(parts.errors) == 1
 
 
+@pytest.mark.gate
 @given(st.binary(max_size=200))
 @settings(max_examples=300, deadline=None)
 def test_fuzzed_datagram_raises_only_decode_error(data):
@@ -269,6 +270,7 @@ def test_stream_size_is_limited(monkeypatch):
             reader.feed(state)
 
 
+@pytest.mark.gate
 def test_stream_bomb_and_double_compression_are_rejected():
     with pytest.raises(DecodeError, match="output"):
         decode_stream(compress_message(b"\x08" + bytes(3_000_000)))
@@ -288,6 +290,7 @@ def test_bytes_after_the_message_are_ignored():
     assert decode_stream(encode_stream(Ping(1, "n")) + b"more") == Ping(1, "n")
 
 
+@pytest.mark.gate
 @given(
     st.binary(max_size=200),
     st.sampled_from([b"", b"\x06", b"\x08", b"\x09", b"\x0a", b"\xf4", b"\x00", b"\x06\x81\xa5Nodes\x05"]),

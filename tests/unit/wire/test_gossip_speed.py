@@ -66,6 +66,7 @@ def outcome(form, value):
         return error.reason
 
 
+@pytest.mark.gate
 @given(st.sampled_from([*CLASS_BY_TYPE.values(), PushNodeState]), st.dictionaries(st.sampled_from(FIELDS), odd_values))
 def test_fast_and_general_decoders_agree(form, value):
     fast_decoder = _DECODERS.pop(form, None)

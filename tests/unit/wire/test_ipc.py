@@ -33,6 +33,7 @@ def test_ipc_replay_matches_recording_exactly():
     assert len(result.skipped) == 9
 
 
+@pytest.mark.gate
 @given(st.lists(CONTENT, max_size=4), st.integers(1, 7))
 @settings(max_examples=60, deadline=None)
 def test_fragmented_stream_is_framed_correctly(contents, cut):

@@ -83,6 +83,7 @@ NAMES = st.sampled_from(
 )
 
 
+@pytest.mark.gate
 @settings(deadline=None)
 @given(
     st.sampled_from(["service-router", "service-splitter", "service-resolver", "proxy-defaults", "ingress-gateway"]),

@@ -82,6 +82,7 @@ def test_unknown_method_errors_match_go(name, text):
     assert netrpc.unknown_method_text(name, {"KVS", "Status"}) == text
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(pieces=st.lists(st.binary(max_size=60), max_size=5), after_header=st.booleans())
 def test_fuzzed_input_raises_only_decode_error(pieces, after_header):
@@ -104,6 +105,7 @@ VALUES = st.recursive(
 )
 
 
+@pytest.mark.gate
 @settings(max_examples=100, deadline=None)
 @given(bodies=st.lists(VALUES, min_size=1, max_size=4), step=st.integers(1, 50))
 def test_bodies_round_trip(bodies, step):

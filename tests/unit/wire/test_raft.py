@@ -126,6 +126,7 @@ APPENDS = st.builds(
 )
 
 
+@pytest.mark.gate
 @given(st.lists(APPENDS, max_size=4))
 def test_batch_encoder_matches_general_codec(messages):
     encoder = raft.RequestEncoder()

@@ -80,6 +80,7 @@ def test_coordinate_with_unsupported_version_is_rejected():
         serf.decode_coordinate(b"\x02" + data[1:])
 
 
+@pytest.mark.gate
 @settings(max_examples=300, deadline=None)
 @given(st.binary(max_size=80))
 def test_fuzzed_input_raises_only_decode_error(data):

@@ -134,6 +134,7 @@ def test_bad_archive_is_refused(case):
         reader.finish()
 
 
+@pytest.mark.gate
 @given(st.integers(min_value=0), st.integers(0, 7))
 @settings(max_examples=200, deadline=None)
 def test_bit_flip_is_detected_or_harmless(at, bit):

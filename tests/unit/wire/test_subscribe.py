@@ -132,6 +132,7 @@ def test_malformed_requests_are_refused(data):
         REQUEST.decode(data)
 
 
+@pytest.mark.gate
 def test_excessive_fields_are_rejected():
     with pytest.raises(DecodeError, match="too many"):
         EVENT.decode(bytes_field(4, b"\x0a\x00" * 300_000))

@@ -436,6 +436,7 @@ FRAMES = st.builds(
 )
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(data=st.one_of(st.binary(max_size=200), st.lists(FRAMES, max_size=30).map(b"".join)), is_client=st.booleans())
 def test_arbitrary_peer_bytes_never_raise(data, is_client):

@@ -66,6 +66,7 @@ def expected_decision(intentions, source, path, default_allow, is_http):
     return is_http and next(matching, default_allow)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("default_allow", "is_http"), list(itertools.product((False, True), repeat=2)))
 def test_rbac_matches_intentions_for_all_combinations(default_allow, is_http):
     for combination in itertools.product(CHOICES, repeat=len(PRECEDENCES)):

@@ -174,6 +174,7 @@ def test_key_derived_by_0_3_0_is_kept():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_replaced_key_is_erased_and_not_revived_by_restore():
     async def scenario(site):
         node = await site.found(backup=OFTEN)
@@ -226,6 +227,7 @@ def test_backups_use_configured_directory():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_zero_interval_disables_backups():
     async def scenario(site):
         node = await site.found(backup={"interval": "0s"}, telemetry={"prometheus_retention_time": "60s"})

@@ -140,6 +140,7 @@ def test_backup_with_outdated_ca_is_refused_while_newer_server_runs():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restore_can_be_retried_after_bad_input_or_power_loss():
     async def scenario(site):
         first = await site.found(backup=OFTEN)

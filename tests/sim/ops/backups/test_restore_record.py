@@ -110,6 +110,7 @@ def test_unenrolled_server_saves_snapshot_before_restore():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_snapshot_without_acls_keeps_enrolled_cluster_secured():
     async def scenario(site):
         old = site.cluster.add("old", "10.0.0.21", server=True, bootstrap_expect=1)
@@ -147,6 +148,7 @@ def test_agent_replaces_restored_instances_within_seconds(role):
     enrollment_support.simulate(scenario)
 
 
+@pytest.mark.gate
 def test_agents_resync_when_restore_fails_after_commit(monkeypatch):
     put_in_place = Snapshots._put_in_place
 
@@ -171,6 +173,7 @@ def test_agents_resync_when_restore_fails_after_commit(monkeypatch):
     enrollment_support.simulate(scenario)
 
 
+@pytest.mark.gate
 def test_failed_pre_restore_backup_aborts_restore_without_skip_backup_flag():
     async def scenario(site):
         node = await site.found()

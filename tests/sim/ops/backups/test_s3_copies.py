@@ -59,6 +59,7 @@ async def found_with_bucket(site, **backup):
     return store, store.serve(await site.found(backup={**OFTEN, **backup}))
 
 
+@pytest.mark.gate
 def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
     async def scenario(site):
         store, node = await found_with_bucket(site)
@@ -84,6 +85,7 @@ def test_backups_are_uploaded_and_only_own_expired_copies_pruned():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_no_copy_is_deleted_when_pruning_is_disabled():
     async def scenario(site):
         store, node = await found_with_bucket(site, s3={**S3, "prune": False})
@@ -113,6 +115,7 @@ def test_rejected_upload_is_reported_and_retried_with_backoff(operation):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_hung_s3_upload_raises_finding_without_blocking_backups_or_shutdown():
     async def scenario(site):
         store, node = await found_with_bucket(site, retain=10)

@@ -63,6 +63,7 @@ def test_snapshot_saved_via_client_restores_via_follower():
         world.run(scenario(world))
 
 
+@pytest.mark.gate
 def test_leader_crash_during_restore_leaves_consistent_state():
     async def scenario(world):
         example = await Example(world).up()

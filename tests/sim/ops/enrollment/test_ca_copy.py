@@ -2,9 +2,12 @@
 
 import asyncio
 
+import pytest
+
 from tests.sim.enrollment_support import ROUTES, simulate
 
 
+@pytest.mark.gate
 def test_ca_copy_tracks_rotation_and_waits_for_directory():
     async def scenario(site):
         server = await site.found(enrollment={"ca_copy": "/ca.pem"})

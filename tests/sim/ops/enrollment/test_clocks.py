@@ -93,6 +93,7 @@ def test_cluster_created_with_fast_clock_works_after_correction(ahead_s):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_upcoming_ca_replacement_is_reported_until_rotation():
     async def scenario(site):
         node = await site.found()

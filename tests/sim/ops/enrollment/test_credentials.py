@@ -71,6 +71,7 @@ def test_agent_credentials_grant_client_access_until_removed():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
     async def scenario(site):
         site.flags = {"ports": {"dns": -1, "https": 8501}, "tls": {"https": {"verify_incoming": True}}}
@@ -91,6 +92,7 @@ def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_rotation_lists_invalidated_credentials_without_waiting():
     async def scenario(site):
         await site.found()

@@ -115,6 +115,7 @@ def test_client_token_cannot_enroll_server():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_enrollment_rejects_wrong_secret_unknown_key_and_csr_for_other_server(monkeypatch):
     async def scenario(site):
         server = await site.found()

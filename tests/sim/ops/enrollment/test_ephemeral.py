@@ -35,6 +35,7 @@ def test_retired_machine_reenrolls_despite_expired_token():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_name_is_reusable_only_after_holder_is_gone():
     async def scenario(site):
         await site.found(**QUIET)
@@ -56,6 +57,7 @@ def test_name_is_reusable_only_after_holder_is_gone():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_first_machine_wins_name_conflict():
     async def scenario(site):
         await site.found(**QUIET)
@@ -159,6 +161,7 @@ def test_live_machine_reclaims_name_after_restore_to_new_cluster():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_removed_machine_cannot_reenroll_even_after_restore():
     async def scenario(site):
         await site.found(**QUIET)

@@ -11,6 +11,7 @@ from tests.sim.enrollment_support import simulate
 COPIED_FILES = ("node-id", "enrollment.json", "enrollment.key", "serf/local.snapshot", "serf/servers.json")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_stopped_early", [False, True])
 def test_clone_does_not_change_catalog(is_stopped_early):
     async def scenario(site):
@@ -40,6 +41,7 @@ def test_clone_does_not_change_catalog(is_stopped_early):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_enrolled_agent_logs_why_join_token_is_ignored():
     async def scenario(site):
         await site.found()

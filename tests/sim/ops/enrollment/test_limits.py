@@ -34,6 +34,7 @@ def sent(monkeypatch):
     return calls
 
 
+@pytest.mark.gate
 def test_join_secret_goes_only_to_verified_server_and_private_key_stays_local(sent):
     async def scenario(site):
         server = await site.found()
@@ -152,6 +153,7 @@ def test_restore_does_not_revive_revoked_or_used_join_token(end):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_immediate_restore_does_not_undo_removal():
     async def scenario(site):
         await site.found()

@@ -66,6 +66,7 @@ def test_reused_init_file_cannot_create_second_cluster():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_invalid_init_file_fails_startup_and_allows_retry():
     async def scenario(site):
         now = wall_time_s(site)

@@ -42,6 +42,7 @@ def as_0_3_0(patch):
     patch.setattr(renewal, "PROOF_TAG", "other")
 
 
+@pytest.mark.gate
 def test_replayed_request_is_rejected(monkeypatch):
     async def scenario(site):
         server = await site.found(**QUIET)

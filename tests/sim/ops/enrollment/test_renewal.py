@@ -74,6 +74,7 @@ def test_cluster_restarts_after_years_offline(years):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_client_rejoins_with_expired_certificate():
     async def scenario(site):
         await site.found()

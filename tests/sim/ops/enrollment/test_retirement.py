@@ -12,6 +12,7 @@ from tests.sim.fleet_support import accepted_credentials, copy_credentials, list
 from tests.sim.takeover_support import QUIET, recover, restore, wait_until_leader
 
 
+@pytest.mark.gate
 def test_retiring_client_revokes_only_its_key_and_name():
     async def scenario(site):
         server = await site.found(**QUIET)
@@ -126,6 +127,7 @@ def test_retirement_does_not_refund_token_use():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_last_contact_survives_restart():
     async def scenario(site):
         server = await site.found(**QUIET)

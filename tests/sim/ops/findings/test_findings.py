@@ -382,6 +382,7 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_packet_loss_is_reported_until_it_ends():
     async def scenario(site):
         network, victim, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader

@@ -85,6 +85,7 @@ def test_hung_disk_on_single_server_raises_critical_stall_findings():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_hung_follower_disk_removes_failure_tolerance():
     async def scenario(idle):
         idle.follower.host.disk.sync_delay_s = math.inf
@@ -102,6 +103,7 @@ def test_hung_follower_disk_removes_failure_tolerance():
     run(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("delay_s", "is_slow"), [(0.5, False), (2.0, True)])
 def test_uniformly_slow_disks_raise_warning_only_above_threshold(delay_s, is_slow):
     async def scenario(idle):
@@ -136,6 +138,7 @@ def test_one_way_follower_connect_failure_lowers_tolerance(servers, tolerance):
     run(scenario, servers=servers)
 
 
+@pytest.mark.gate
 def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
     async def scenario(idle):
         in_use = idle.site.cluster.nodes[idle.client.agent.delegate.servers_to_call()[0].name]
@@ -163,6 +166,7 @@ def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
     run(scenario)
 
 
+@pytest.mark.gate
 def test_client_never_selects_unreachable_server():
     async def scenario(idle):
         router = idle.client.agent.delegate._router
@@ -223,6 +227,7 @@ def test_commit_probe_is_invisible_and_pauses_under_writes():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_client_disk_failure_is_reported_without_queuing_jobs():
     async def scenario(idle):
         disk, worker = idle.client.host.disk, idle.client.agent._findings._disk._worker
@@ -264,6 +269,7 @@ def test_oversized_disk_probe_file_is_truncated():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_http_connection_limit_raises_critical_limit_reached_finding():
     async def scenario(idle):
         connections = [await open_stream(idle.site.env.net, idle.client.ip, HTTP_PORT) for _ in range(5)]
@@ -318,6 +324,7 @@ def test_event_loop_lag_raises_warning_only_when_repeated():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_failed_reload_is_reported_without_sharing_error_text():
     async def scenario(idle):
         client = idle.client
@@ -334,6 +341,7 @@ def test_failed_reload_is_reported_without_sharing_error_text():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_invalid_config_files_are_reported_without_reload():
     async def scenario(idle):
         client, path = idle.client, "/etc/pyconsul.d/site.json"
@@ -410,6 +418,7 @@ def test_agent_with_stalled_self_check_is_not_healthy():
     run(scenario, servers=1)
 
 
+@pytest.mark.gate
 def test_quarantined_log_is_reported_until_deleted():
     async def scenario(idle):
         files, directory = idle.site.files(idle.follower), f"{DATA_DIR}/raft/damaged-1"

@@ -28,6 +28,7 @@ async def proxy_findings(api, after_s=10):
     return {finding["Kind"]: finding["Summary"] for finding in all_findings if finding["Kind"].startswith("proxy-")}
 
 
+@pytest.mark.gate
 def test_unenforceable_and_rejected_config_is_reported_until_fixed():
     async def scenario(site):
         server = await site.server(**ON)
@@ -81,6 +82,7 @@ def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
     async def scenario(site):
         api = await site.server(**ON)

@@ -29,6 +29,7 @@ async def restart(office, node):
     await office.site.serving(node)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("status", ["passing", "critical"])
 def test_short_runs_without_a_failed_check_are_a_warning_that_ends(status):
     async def scenario(office):
@@ -82,6 +83,7 @@ def test_alarm_that_0_5_0_stored_for_healthy_runs_ends():
     on_one_server(scenario)
 
 
+@pytest.mark.gate
 def test_only_an_unlisted_missing_service_expires_and_is_not_called_recovered():
     async def scenario(office):
         for name in ("db", "job"):
@@ -120,6 +122,7 @@ def test_slow_start_next_to_a_healthy_instance_is_only_a_warning(end):
     on_one_server(scenario, {"after": "5s", "severity": "critical"})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("absence", ["none", "leave", "stop"])
 def test_maintenance_is_listed_and_becomes_a_warning_even_for_a_listed_service(absence):
     async def scenario(office):

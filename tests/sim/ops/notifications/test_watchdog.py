@@ -22,6 +22,7 @@ async def is_beating(office):
     return office.now() - max(office.heartbeats, default=0) <= HEARTBEAT_INTERVAL_S + 1
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("status", "receivers", "beats"),
     [
@@ -41,6 +42,7 @@ def test_heartbeat_pauses_while_a_critical_message_has_reached_nobody(status, re
     on_one_server(scenario, *receivers)
 
 
+@pytest.mark.gate
 def test_heartbeat_resumes_when_identical_receivers_accept_their_messages():
     async def scenario(office):
         office.response = "500 Error"
@@ -84,6 +86,7 @@ def test_heartbeat_alone_can_be_tested():
     on_one_server(scenario)
 
 
+@pytest.mark.gate
 def test_unreadable_rows_of_monitoring_stop_no_message_and_are_deleted():
     async def scenario(office):
         for name in ("INCIDENTS", "MISSING_SERVICES", "ABSENT_MACHINES", "SERVER_COUNT", "MAINTENANCE_STARTS"):
@@ -100,6 +103,7 @@ def test_unreadable_rows_of_monitoring_stop_no_message_and_are_deleted():
     on_one_server(scenario, {})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("status", ["passing", "critical"])
 def test_unchanged_catalog_is_not_evaluated_again(monkeypatch, status):
     async def scenario(office):

@@ -74,6 +74,7 @@ def test_client_joins_restored_server_only_after_takeover_is_confirmed():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_client_partitioned_with_drill_stays_in_production():
     async def scenario(site):
         server, client, archive = await start_small_cluster(site)
@@ -89,6 +90,7 @@ def test_client_partitioned_with_drill_stays_in_production():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_removal_in_drill_does_not_stop_production_servers():
     async def scenario(site):
         server, client, archive = await start_small_cluster(site)
@@ -182,6 +184,7 @@ def test_drill_snapshot_restores_data_but_not_ca():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("role", ["server", "client"])
 def test_offline_machine_newer_than_snapshot_can_be_removed(role):
     async def scenario(site):

@@ -133,6 +133,7 @@ def test_wiped_founder_is_advised_to_enroll():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restoring_future_dated_backup_warns_it_may_not_be_newest():
     async def scenario(site):
         server = await site.found()
@@ -148,6 +149,7 @@ def test_restoring_future_dated_backup_warns_it_may_not_be_newest():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_trial_restore_ignores_missing_servers_and_rejects_removal():
     async def scenario(site):
         site.flags = QUIET
