@@ -146,7 +146,7 @@ async function agent() {
   await c.agent.maintenance(false);
   equal("agent: and none afterwards", "_node_maintenance" in (await c.agent.checks()), false);
   await c.agent.reload();
-  await refused("agent: pass a check that is not there", 500, "nothere", () => c.agent.check.pass("nothere"));
+  await refused("agent: pass a check that is not there", 404, "nothere", () => c.agent.check.pass("nothere"));
 }
 
 async function catalog() {

@@ -221,9 +221,8 @@ def agent(c: Any) -> None:
     equal("agent: it has its check and reason", c.agent.checks()["_node_maintenance"]["Notes"], "all of it")
     c.agent.maintenance("false")
     note("agent: and none afterwards", "_node_maintenance" not in c.agent.checks())
-    refused(
-        "agent: pass a check that is not there", errors.ConsulException, "nothere", c.agent.check.ttl_pass, "nothere"
-    )
+    # The libraries turn a 404 response into False.
+    equal("agent: pass a check that is not there", c.agent.check.ttl_pass("nothere"), False)
 
 
 def catalog(c: Any) -> None:
