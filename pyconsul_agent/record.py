@@ -25,6 +25,9 @@ if TYPE_CHECKING:  # the same call, whose keywords mypy checks against the field
 else:
     from msgspec.structs import replace
 
+if sys.version_info >= (3, 14):
+    import annotationlib
+
 __all__ = ["Field", "MutableRecord", "Record", "asdict", "field", "fields", "is_record", "replace", "set_frozen_fields"]
 
 SECRET_FIELDS = frozenset(
@@ -65,9 +68,8 @@ def _annotations_of(body: dict[str, Any]) -> Mapping[str, Any]:
     `annotations` from `__future__`.
     """
     if sys.version_info >= (3, 14) and "__annotations__" not in body:
-        import annotationlib
-
-        if annotate := annotationlib.get_annotate_from_class_namespace(body):
+        annotate = annotationlib.get_annotate_from_class_namespace(body)
+        if annotate is not None:
             return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)
     annotations: Mapping[str, Any] = body.get("__annotations__", {})
     return annotations
