@@ -101,6 +101,7 @@ def without(value: Any, *names: str) -> Any:
 # --- archives ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 def test_consul_and_pyconsul_restore_each_others_snapshots(start: Start, real: Program) -> None:
     """One cluster of each make; archives go both ways, over HTTP and by both command lines."""
     ours = start(OURS, "ours", OUR_ADDRESS, "-bootstrap-expect=1", *SERVER)

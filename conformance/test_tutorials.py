@@ -17,6 +17,7 @@ def reader():
         yield Path(home), install(Path(home))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("page", PAGES)
 def test_tutorial_runs_as_documented(page, reader):
     assert follow(page, *reader) > 0

@@ -15,7 +15,7 @@ from tests.support.agents import Agent, Answer, Start, leader_known
 from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
 from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 NAMES = ("dc1", "dc2")
 PASSED_ON = (

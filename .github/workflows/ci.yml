@@ -34,4 +34,4 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: scripts/test -m "docker and gate" conformance/containers conformance/example
+      - run: scripts/test -m "docker and gate and not long" conformance/containers conformance/example

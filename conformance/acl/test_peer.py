@@ -109,6 +109,7 @@ def agree(servers: list[Agent], secret: str, name: str) -> None:
         assert statuses == [404, 403], f"{server.name} has the same objects and enforces those of {name}"
 
 
+@pytest.mark.gate
 def test_consul_and_pyconsul_each_lead_mixed_quorum(start: Start, net: str, real: Program) -> None:
     """One real server and two of ours; each make leads once, and the other gets what it writes."""
     flags = ("-server", f"-retry-join={net}.11", DEFAULT_DENY, *FLAGS)

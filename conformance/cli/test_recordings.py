@@ -10,7 +10,7 @@ import pytest
 from conformance.cli.replay import GOLDEN, ON_PURPOSE, SETUPS, load, replay_run
 from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 RUNS = [
     pytest.param(name, run, id=f"{name}-{run['name']}", marks=pytest.mark.xdist_group(f"cli-{name}"))

@@ -18,6 +18,7 @@ from conformance.clients import (
 from conformance.clients.scenario import Scenario
 from tests.support.processes import OURS
 from tests.support.programs import real_consul
+from tests.support.tiers import gated
 
 CLIENTS = {
     "py-consul": libraries.py_consul,
@@ -49,14 +50,14 @@ INSTALLS = {
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("name", INSTALLS)
+@pytest.mark.parametrize("name", gated(INSTALLS, ("py-consul", "go", "envoy", "stack", "consul")))
 def test_client_library_installs(name):
     """Before the clusters run, whose sessions and checks would expire beside a compiler."""
     assert os.path.exists(str(INSTALLS[name]()).partition(":")[0])
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("name", CLIENTS)
+@pytest.mark.parametrize("name", gated(CLIENTS, ("py-consul", "go", "go-latest")))
 def test_client_library_passes_basic_checks(name):
     CLIENTS[name](Scenario(name, False, OURS, VERSIONS.get(name, "latest")))
 

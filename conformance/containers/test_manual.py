@@ -118,12 +118,14 @@ def run_compose(file: str) -> Iterator[list[str]]:
 ROUNDS = [1, *(pytest.param(number, marks=pytest.mark.long) for number in range(2, 11))]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("round_", ROUNDS)
 @pytest.mark.parametrize("name", SECTIONS)
 def test_documented_commands_start_cluster(name, round_):
     assert section_holds(*SECTIONS[name]) == ""
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_compose_file_starts_cluster(round_):
     with run_compose("compose.yml"):

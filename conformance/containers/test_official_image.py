@@ -46,6 +46,7 @@ def start_container(official):
     docker("rm", "-fv", *started, check=False)
 
 
+@pytest.mark.gate
 def test_default_start_runs_dev_agent_like_official_image(start_container):
     container = start_container()
     script = """

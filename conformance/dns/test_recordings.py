@@ -25,6 +25,7 @@ RECORDINGS = [
 ]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("switch", [pytest.param("1", id="shortcuts"), in_full("0", id="general")])
 @pytest.mark.parametrize(("version", "name"), RECORDINGS)
 def test_dns_responses_match_recording(version, name, switch, monkeypatch):

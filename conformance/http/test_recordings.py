@@ -24,8 +24,10 @@ def with_processes(version, name, switch):
     """The ci tier has the default version's scenarios that a busy machine cannot spoil, and all that run programs."""
     is_in_ci = name in RUN_PROGRAMS or (version == CONSUL_VERSION and switch == "1" and name not in TIMED_SCENARIOS)
     path = "shortcuts" if switch == "1" else "general"
-    mark = pytest.mark.process if is_in_ci else pytest.mark.long
-    return pytest.param(version, name, switch, marks=mark, id=f"{version}-{name}-{path}")
+    marks = [pytest.mark.process if is_in_ci else pytest.mark.long]
+    if name in RUN_PROGRAMS:  # the simulation cannot replay these
+        marks.append(pytest.mark.gate)
+    return pytest.param(version, name, switch, marks=marks, id=f"{version}-{name}-{path}")
 
 
 @BOTH_PATHS

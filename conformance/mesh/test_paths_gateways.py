@@ -252,6 +252,7 @@ def web_identity(site):
     return f"spiffe://{site.domain}/ns/default/dc/dc1/svc/web"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
 def test_intention_admits_only_named_peer(short, site_of):
     peers = Peers(site_of, "ours", "ours")

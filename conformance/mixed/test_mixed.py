@@ -62,6 +62,7 @@ def test_consul_client_gets_same_responses_as_from_consul_servers(real: Program,
     mixed_client.busy(real, minutes, net)
 
 
+@pytest.mark.gate
 @pytest.mark.process
 def test_consul_client_joins_with_gossip_encryption(start: Start, real: Program, net: str) -> None:
     """One of our servers, a real client."""
@@ -73,6 +74,7 @@ def test_consul_client_joins_with_gossip_encryption(start: Start, real: Program,
     client_leaves(client, our_servers)
 
 
+@pytest.mark.gate
 @pytest.mark.process
 def test_pyconsul_client_works_with_consul_servers(start: Start, real: Program, net: str) -> None:
     """Two real servers, our client."""
@@ -138,6 +140,7 @@ def test_missing_service_tracking_does_not_crash_consul_server(start: Start, rea
 # --- each as leader -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 @pytest.mark.process
 @pytest.mark.parametrize("ours_count", [1, 2])
 def test_mixed_cluster_replicates_under_each_leader(start: Start, real: Program, net: str, ours_count: int) -> None:

@@ -38,7 +38,7 @@ import pytest
 from tests.support.processes import OURS
 from tests.support.waiting import TimedOut, wait_for
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 HERE = Path(__file__).resolve().parent
 ARCHIVES = sorted(HERE.glob("*/*.tar.gz"))

@@ -11,6 +11,7 @@ from tests.support.tiers import in_ci, in_full
 from tests.support.waiting import wait_for
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("version", "short"),
     [

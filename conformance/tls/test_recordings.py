@@ -10,6 +10,7 @@ from tests.support.processes import OURS
 pytestmark = pytest.mark.process
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", names())
 def test_tls_behavior_matches_recording(name, net):
     assert replay(name, f"{net}.1", shlex.join(OURS), shlex.join(OURS)) == []

@@ -44,7 +44,7 @@ def stages(words: list[str]) -> list[Stage]:
         case []:
             return [lint(), quick()]
         case ["gate"]:
-            return [lint(), quick(), *quick_on_newest_python(), *real_programs("gate")]
+            return [lint(), quick(), *quick_on_newest_python(), *real_programs("gate and not long")]
         case ["ci"]:
             return [lint(), quick(), *real_programs("not long")]
         case ["release" | "long" as marker]:

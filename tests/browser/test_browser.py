@@ -28,7 +28,7 @@ from tests.support.acl import MANAGEMENT
 from tests.support.addresses import claimed_net
 from tests.support.processes import OURS, ROOT
 from tests.support.programs import Missing, call, ensure_installed, program
-from tests.support.tiers import in_ci, in_full
+from tests.support.tiers import gated, in_ci, in_full
 
 TESTS = ROOT / "tests" / "browser"
 UI = ROOT / "pyconsul_agent" / "interfaces" / "http" / "ui"
@@ -38,6 +38,7 @@ NPM = ("npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=e
 
 
 NET = "127.16.0"
+IN_GATE = ("keys.test.mjs", "overview.test.mjs")
 SOURCES = {
     "types": ["tsc", "-p", TESTS],
     "lint": ["eslint", "-c", TESTS / "eslint.config.mjs", UI, TESTS],
@@ -83,6 +84,7 @@ def variables(request, chromium, packages, tmp_path_factory):
         }  # fmt: skip
 
 
+@pytest.mark.gate
 @pytest.mark.heavy
 @pytest.mark.parametrize("tool", SOURCES)
 def test_ui_sources_pass_static_checks(tool, packages):
@@ -90,7 +92,7 @@ def test_ui_sources_pass_static_checks(tool, packages):
     assert subprocess.run([packages / "node_modules" / ".bin" / name, *arguments], cwd=ROOT).returncode == 0
 
 
-@pytest.mark.parametrize("file", sorted(path.name for path in TESTS.glob("*.test.mjs")))
+@pytest.mark.parametrize("file", gated(sorted(path.name for path in TESTS.glob("*.test.mjs")), IN_GATE))
 @pytest.mark.parametrize("variables", [in_ci(False), in_full(True)], indirect=True)
 def test_ui_passes_browser_suite(variables, file):
     filter_flags = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []

@@ -18,7 +18,7 @@ from tests.support.agents import Agent
 from tests.support.sockets import dial, send
 from tests.support.waiting import SLOWNESS, wait_for
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 IP = worker_ip("127.0.2.22")
 LIMIT = 512 * 1024

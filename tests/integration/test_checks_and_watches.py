@@ -15,7 +15,7 @@ from tests.support.agents import Agent
 from tests.support.processes import is_running
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 
 IP = worker_ip("127.0.2.31")
 CHECK_MODULE = "async def fine():\n    return 'warning', 'so so'\n"

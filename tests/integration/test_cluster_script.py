@@ -103,6 +103,7 @@ def test_closing_terminal_stops_agents(terminal):
     assert terminal.agents() == []
 
 
+@pytest.mark.gate
 def test_secure_cluster_denies_by_default_and_printed_hint_works(tmp_path):
     terminal = Terminal(worker_ip("127.0.184"), tmp_path / "my cluster", "--secure")
     try:

@@ -13,7 +13,7 @@ from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.waiting import SLOWNESS, wait_for
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.gate]
 IP = worker_ip("127.0.2.41")
 ELECTION_S = 1.0 * SLOWNESS
 """The least that an agent without `-dev` waits for a leader before it stands itself."""

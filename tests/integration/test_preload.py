@@ -57,6 +57,7 @@ CHECKS = [
 ]
 
 
+@pytest.mark.gate
 def test_function_level_imports_are_preloaded():
     done = subprocess.run([sys.executable, "-c", UNREACHED_SCRIPT], cwd=ROOT, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any
 
 import pytest
@@ -31,6 +31,11 @@ def seed_params(fixed_seeds: Iterable[int], *marks: pytest.MarkDecorator, long: 
 def long_marks(*, in_release: bool) -> list[pytest.MarkDecorator]:
     """The marks of a long test that a release may need."""
     return [pytest.mark.long, pytest.mark.release] if in_release else [pytest.mark.long]
+
+
+def gated(names: Iterable[str], in_gate: Collection[str]) -> list[Any]:
+    """A parameter for each name. Those that are `in_gate` gate a merge."""
+    return [pytest.param(name, marks=pytest.mark.gate if name in in_gate else ()) for name in names]
 
 
 def in_ci(*values: object, id: str = "short") -> Any:

@@ -24,6 +24,7 @@ def test_mutant_changes_one_location_and_compiles(mutant):
     compile(text.replace(mutant.old, mutant.new), mutant.file, "exec")
 
 
+@pytest.mark.gate
 @pytest.mark.heavy
 def test_no_mutant_uses_an_undefined_name(tmp_path):
     """Such a mutant raises NameError instead of causing the fault that it is named after."""

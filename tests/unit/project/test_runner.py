@@ -115,6 +115,7 @@ def test_sees_all_earlier_tests(number, agent):
 """
 
 
+@pytest.mark.gate
 @pytest.mark.heavy
 def test_tests_that_share_a_fixture_run_on_one_worker_in_order(tmp_path):
     (tmp_path / "test_sharing.py").write_text(SHARING_TESTS)

@@ -35,6 +35,7 @@ def test_types_pass_mypy():
     assert_succeeds(sys.executable, "-m", "mypy")
 
 
+@pytest.mark.gate
 @pytest.mark.heavy
 def test_site_builds_without_dead_links():
     with online():
