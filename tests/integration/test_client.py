@@ -96,6 +96,7 @@ async def test_kv_watches_continue_across_agent_restart(running):
             assert (await soon(all_of_them, lambda entries: entries))[0].text == "red"
 
 
+@pytest.mark.gate
 async def test_lock_is_exclusive_and_passes_to_waiter(running):
     order = []
 
@@ -119,6 +120,7 @@ async def test_lock_is_exclusive_and_passes_to_waiter(running):
                 pytest.fail("it goes on without the lock")
 
 
+@pytest.mark.gate
 async def test_lock_is_lost_when_agent_stops(running):
     async with Consul(URL) as consul:
         with pytest.raises(LockLost, match="the lock jobs was lost: "):

@@ -335,6 +335,7 @@ def test_missing_library_error_names_extra(module, extra, call, monkeypatch):
         call(sync.Consul("http://127.0.0.1:1"))
 
 
+@pytest.mark.gate
 def test_libraries_are_imported_lazily():
     code = "import sys; from pyconsul_agent import WebService, sync; sync.Consul; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout.split()

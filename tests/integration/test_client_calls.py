@@ -151,6 +151,7 @@ def is_a_value(result):
     return copy == result and hash(copy) == hash(result) and " at 0x" not in repr(result)
 
 
+@pytest.mark.gate
 def test_special_character_keys_round_trip_and_unsafe_keys_are_rejected(client):
     for key in ("a b", "a?b=c&d#e", "100%2F", "größe/", "a+b", "a/.b"):
         assert client.kv.put(key, key, flags=2**64 - 1)

@@ -83,6 +83,7 @@ def ignoring():
         yield client
 
 
+@pytest.mark.gate
 def test_imported_rows_include_peer_name(sites):
     for name, read in READS.items():
         assert {row.peer for row in read(sites.shop, peer="office")} == {"office"}, name
@@ -126,6 +127,7 @@ def test_unsupported_calls_reject_peer_argument(consul):
         shop.catalog.deregister("host", peer="office")
 
 
+@pytest.mark.gate
 def test_sync_adapters_separate_peer_and_local_services(sites):
     with httpx.Client(transport=sites.shop.httpx_transport()) as web, requests.Session() as session:
         session.mount("http://", sites.shop.requests_adapter())

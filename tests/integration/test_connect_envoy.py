@@ -55,6 +55,7 @@ def test_bootstrap_uses_bound_port_and_xds_loads_lazily(agent):
     assert all(name in agent.log() for name in modules)
 
 
+@pytest.mark.gate
 def test_client_certificate_is_inlined_for_envoy(agent, tmp_path):
     files = ServerFiles(tmp_path)
     text = files.certificate.read_text()
@@ -69,6 +70,7 @@ def test_client_certificate_is_inlined_for_envoy(agent, tmp_path):
     ]
 
 
+@pytest.mark.gate
 def test_socket_bootstrap_omits_scheduler_key(agent, tmp_path):
     files = ServerFiles(tmp_path)
     flags = (f"-grpc-ca-file={files.ca}", f"-client-cert={files.certificate}", f"-client-key={files.key}")
@@ -76,6 +78,7 @@ def test_socket_bootstrap_omits_scheduler_key(agent, tmp_path):
     assert ("trusted_ca" in text, "private_key" in text, str(tmp_path) in text) == (True, False, False)
 
 
+@pytest.mark.gate
 def test_gateway_is_registered_with_readiness_check(agent):
     flags = ("-gateway=ingress", "-register", "-service=edge", f"-address={ADDRESS}:8888")
     bootstrap = json.loads(command("-bootstrap", *flags).stdout)

@@ -165,6 +165,7 @@ def test_streams_continue_only_while_permitted():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache", "allow", "deny"])
 def test_down_policy_applies_to_open_streams(policy):
     async def scenario(site):

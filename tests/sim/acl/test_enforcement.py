@@ -41,6 +41,7 @@ OPEN_METHODS = {
 """Those that need no token, or go by a secret in the request or in a stored query."""
 
 
+@pytest.mark.gate
 def test_only_allowlisted_routes_and_rpc_methods_accept_unknown_token():
     async def scenario(site):
         api = await site.server(connect={"enabled": True})

@@ -21,6 +21,7 @@ async def two_datacenters(site, *, replication=ROOT, **acl):
     )
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("policy", "known", "unknown"),
     [("extend-cache", 200, 403), ("async-cache", 200, 403), ("deny", 403, 403), ("allow", 200, 200)],
@@ -73,6 +74,7 @@ def test_failed_token_lookups_are_not_cached():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("policy", ["extend-cache", "async-cache", "allow", "deny"])
 def test_down_policy_applies_to_cache_and_dns(policy):
     async def scenario(site):

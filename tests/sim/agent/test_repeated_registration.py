@@ -42,6 +42,7 @@ def test_unchanged_check_keeps_counter_and_schedule(again):
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_reregistration_does_not_prevent_check_timeout():
     async def scenario(run, target):
         await send(run, REGISTER, service())

@@ -73,6 +73,7 @@ def test_each_change_of_status_is_logged_once():
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_only_network_checks_run_on_external_nodes():
     async def scenario(run, target):
         script = {"ScriptArgs": ["true"], "Interval": "5s"}
@@ -332,6 +333,7 @@ def test_active_runner_deletes_report_of_departed_one(monkeypatch):
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_node_probe_check_exists_only_while_requested():
     async def scenario(run, target):
         probe_meta = {**EXTERNAL, "external-probe": "true"}
@@ -431,6 +433,7 @@ def test_check_stripped_by_consul_leader_is_not_written_back(monkeypatch, restar
     with_target(scenario)
 
 
+@pytest.mark.gate
 def test_missing_permissions_are_logged():
     async def scenario(site):
         server = await site.server()
@@ -442,6 +445,7 @@ def test_missing_permissions_are_logged():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_runner_logs_once_when_no_external_nodes_are_visible():
     async def scenario(site):
         server = await site.server()

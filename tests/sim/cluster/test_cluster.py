@@ -139,6 +139,7 @@ def test_killed_client_is_marked_failed_and_recovers():
     run_example(scenario, seed=5)
 
 
+@pytest.mark.gate
 def test_date_header_uses_virtual_time():
     async def scenario(run):
         answer = await run.ask("server1", "GET", "/v1/status/leader")

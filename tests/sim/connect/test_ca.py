@@ -224,6 +224,7 @@ def test_root_expiry_is_logged_daily_for_last_four_weeks():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_rejected_config_changes_nothing():
     async def scenario(site):
         api = await site.server(connect=ON)

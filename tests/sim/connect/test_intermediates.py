@@ -79,6 +79,7 @@ def test_intermediate_is_renewed_at_half_lifetime(where):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_secondary_reports_missing_permission_and_recovers():
     async def scenario(site):
         primary = await site.server(connect=ON)

@@ -76,6 +76,7 @@ def test_enrolled_machine_passes_under_its_ca_and_the_previous_one(role, verify)
         verify(certificate + cross_signed, issuing.key_pem(key), previous.certificate, as_client=as_client)
 
 
+@pytest.mark.gate
 def test_mesh_leaves_pass_in_both_datacenters_before_and_after_a_rotation(verify):
     async def scenario(site):
         primary = await site.server(connect=ON)

@@ -23,6 +23,7 @@ def ca_error_lines(site):
     return [line for line in site.log if "[ERROR]" in line and "Connect CA" in line]
 
 
+@pytest.mark.gate
 def test_short_period_token_is_renewed_in_time():
     async def scenario(site):
         api = await site.server(connect=ON)
@@ -36,6 +37,7 @@ def test_short_period_token_is_renewed_in_time():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_auth_method_logs_in_again_only_on_expiry_or_revocation():
     async def scenario(site):
         vault = await start_vault(site)
@@ -89,6 +91,7 @@ def test_denied_login_count_survives_config_changes():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_leaf_requests_back_off_after_login_error():
     async def scenario(site):
         vault = await start_vault(site)

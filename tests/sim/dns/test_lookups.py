@@ -28,6 +28,7 @@ def test_empty_non_terminals_return_nodata():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+@pytest.mark.gate
 def test_qname_minimization_resolves_short_and_tagged_names():
     async def scenario(run):
         for node in ("server1", "client1"):
@@ -39,6 +40,7 @@ def test_qname_minimization_resolves_short_and_tagged_names():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+@pytest.mark.gate
 def test_reverse_lookup_skips_invalid_dns_names():
     async def scenario(run):
         for node, service in (("a" * 64, "s" * 64), ("b", "web")):
@@ -52,6 +54,7 @@ def test_reverse_lookup_skips_invalid_dns_names():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+@pytest.mark.gate
 def test_invalid_instance_name_does_not_hide_service():
     async def scenario(run):
         long = "x" * 64
@@ -71,6 +74,7 @@ def test_invalid_instance_name_does_not_hide_service():
     run_example(scenario, ports={"dns": DNS_PORT})
 
 
+@pytest.mark.gate
 def test_change_is_visible_on_leader_immediately_and_elsewhere_soon():
     async def scenario(run):
         leader = run.cluster.leader.name
@@ -201,6 +205,7 @@ def test_queries_fail_fast_after_long_leader_loss(config):
     run_example(scenario, ports={"dns": DNS_PORT}, dns_config=config)
 
 
+@pytest.mark.gate
 def test_consistent_query_waits_for_election():
     async def scenario(run):
         await register(run, run.cluster.leader.name, 7)

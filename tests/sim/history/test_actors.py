@@ -261,6 +261,7 @@ def test_actor_note_does_not_make_consul_1_10_drop_command():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_external_check_report_is_journaled_but_not_rolled_back():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES, external_checks={"enabled": True})

@@ -247,6 +247,7 @@ def test_large_values_evict_old_values_but_not_health_changes():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("busy_key", ["web/state", "vault/{number}"])
 def test_busy_key_or_prefix_evicts_own_history_first(busy_key):
     async def scenario(site):

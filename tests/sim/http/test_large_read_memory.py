@@ -107,6 +107,7 @@ def test_client_with_96_mib_reads_8_mb_of_keys():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("bytes_max", [8 * MIB, 1024 * MIB])
 def test_clients_that_stop_reading_do_not_block_another_read(bytes_max):
     async def scenario(site):

@@ -55,6 +55,7 @@ def test_login_code_needs_acl_write_and_expires_with_creator():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_certificate_list_matches_live_machines():
     async def scenario(site):
         server = await site.found()

@@ -120,6 +120,7 @@ def test_summary_includes_write_permissions_and_default_intention():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_permission_change_between_polls_wakes_next_poll():
     async def scenario(site):
         server = await site.server()

@@ -46,6 +46,7 @@ def test_peering_is_not_active_when_updates_cannot_be_stored():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restarted_leader_lists_stored_imports_while_peer_is_down():
     async def scenario(east, west):
         await export_and_peer(east, west)
@@ -104,6 +105,7 @@ def test_peering_token_error_reports_ca_signing_failure(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_closed_port_finding_reports_ca_signing_failure(monkeypatch):
     async def sealed(service, csr):
         raise RPCError("Vault is sealed")
@@ -123,6 +125,7 @@ def test_closed_port_finding_reports_ca_signing_failure(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_future_dated_certificate_is_replaced_after_clock_correction():
     async def scenario(east, west):
         server = east.leader

@@ -239,6 +239,7 @@ def test_config_can_disable_peering(settings, refusal):
     simulate(scenario, **settings)
 
 
+@pytest.mark.gate
 def test_name_of_a_deleted_peering_is_free_immediately():
     async def scenario(east, west):
         await peer(east, west)

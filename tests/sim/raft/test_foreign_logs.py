@@ -191,6 +191,7 @@ def test_leader_warns_only_if_a_majority_started_without_a_log():
     run_example(scenario)
 
 
+@pytest.mark.gate
 def test_damaged_follower_of_idle_cluster_recovers_automatically():
     async def scenario(run):
         await run.put("client1", "key", "value")

@@ -111,6 +111,7 @@ def test_expiring_write_fails_with_older_server(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restart_and_restore_keep_elapsed_time(monkeypatch):
     monkeypatch.setattr(key_expiry, "AGE_INTERVAL_S", 10.0)
 

@@ -342,6 +342,7 @@ def test_writes_are_rejected_only_when_no_quorum_has_free_space():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("free_bytes", "log_bytes"), [(1024 * MIB, 2 * MIB), (8 * MIB, MIB)])
 def test_rewriting_one_key_keeps_the_log_small(monkeypatch, free_bytes, log_bytes):
     monkeypatch.setattr(snapshots, "LOG_BYTES_THRESHOLD", 2 * MIB)

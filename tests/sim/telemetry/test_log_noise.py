@@ -62,6 +62,7 @@ def test_sync_denied_by_deleted_service_token_warns_only_after_delay():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_client_with_sidecar_warns_only_of_absent_proxy():
     async def scenario(site):
         server = await site.server(connect={"enabled": True})

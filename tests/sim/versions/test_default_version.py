@@ -109,6 +109,7 @@ def test_force_leave_wan_affects_only_wan_pool():
     with_agents(scenario, "")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("asked", ["client1", "follower"])
 def test_leader_transfer_falls_back_to_grpc(monkeypatch, asked):
     transfer, tokens = RaftOperator.transfer_leader, []

@@ -16,6 +16,7 @@ async def request_statuses(run, node, method, path, count=15):
     return [(await run.ask(node, method, path)).status for _ in range(count)]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("node", ["server1", "client1"])
 @pytest.mark.parametrize(
     ("rate", "limited", "free", "refusal"), [("read_rate", "GET", "PUT", 429), ("write_rate", "PUT", "GET", 503)]

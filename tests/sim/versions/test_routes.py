@@ -234,6 +234,7 @@ def test_expanded_token_deduplicates_policies_and_needs_acl_read():
     with_agents(scenario, acl=WITH_ACLS)
 
 
+@pytest.mark.gate
 def test_follower_accepts_grpc_transfer_with_metadata_token():
     """The bytes are derived from the message definitions."""
 

@@ -22,6 +22,7 @@ PORTS = [{"Name": "http", "Port": 80, "Default": True}, {"Name": "Query", "Port"
 SESSION_CHECK = {"CheckID": "c", "Type": "session", "Definition": {"SessionName": "s"}}
 
 
+@pytest.mark.gate
 def test_locality_and_ports_are_returned_and_persisted():
     async def scenario(run):
         body = {"Name": "web", "Ports": PORTS, "Locality": LOCALITY}

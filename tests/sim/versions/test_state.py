@@ -96,6 +96,7 @@ def test_peer_upstream_is_not_reported_as_divergence():
     with_agents(scenario, "1.16.4", **MESH)
 
 
+@pytest.mark.gate
 def test_diagnosis_reports_newer_consul_before_any_write(monkeypatch):
     async def scenario(run):
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")

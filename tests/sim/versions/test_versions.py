@@ -17,6 +17,7 @@ from tests.sim.versions_support import EACH_VERSION
 from tests.unit.app.unsupported_support import make_options
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("given", "shown"), [("1.10.11", "1.10.11"), ("1.16.4", "1.16.4"), ("1.22", "1.22.0")])
 def test_clients_and_members_see_the_presented_version(given, shown):
     async def scenario(run):

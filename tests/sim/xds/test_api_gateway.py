@@ -146,6 +146,7 @@ def test_route_binds_only_to_matching_listeners():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_controller_makes_no_redundant_writes():
     async def scenario(site):
         api = await site.server(**ON)
@@ -170,6 +171,7 @@ def test_controller_makes_no_redundant_writes():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_private_key_is_visible_only_to_writers_and_its_gateways():
     async def scenario(site):
         api = await site.server(**ON)
@@ -233,6 +235,7 @@ def test_listener_applies_tls_versions_and_requires_certificate():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_certificate_files_are_resent_for_envoy_to_reload():
     async def scenario(site):
         api = await site.server(**ON)

@@ -191,6 +191,7 @@ def test_exposed_check_uses_proxy_with_stable_port():
 BAD_LOG = {"Kind": "proxy-defaults", "Name": "global", "AccessLogs": {"Enabled": True, "Type": "file", "Path": "/no"}}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("proxy", "listener"), [("web-sidecar-proxy", PUBLIC), ("egress", "default:0.0.0.0:8443")])
 def test_rejected_listener_is_kept_only_until_intentions_change(proxy, listener):
     async def scenario(site):

@@ -167,6 +167,7 @@ def test_exported_service_uses_gateways_and_peer_roots():
     simulate(scenario, **ON)
 
 
+@pytest.mark.gate
 def test_central_config_selects_route_to_peer_upstream():
     async def scenario(east, west):
         await peer(east, west)
@@ -231,6 +232,7 @@ def test_peer_intention_applies_only_to_peer_while_exported():
     simulate(scenario, default_intention_policy="deny", **ON)
 
 
+@pytest.mark.gate
 def test_shared_trust_domain_blocks_mesh_traffic_with_reason():
     async def scenario(east, _):
         west = PeerSite(east.lab, "twin", 3)
@@ -252,6 +254,7 @@ def test_shared_trust_domain_blocks_mesh_traffic_with_reason():
     simulate(scenario, **flags)
 
 
+@pytest.mark.gate
 def test_peering_through_gateways_uses_their_addresses_and_routes():
     async def scenario(east, west):
         for site in (east, west):

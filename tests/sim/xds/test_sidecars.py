@@ -48,6 +48,7 @@ def test_denied_stream_gets_reason_and_no_resources():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_token_resolution_failure_is_outage_not_denial():
     async def scenario(site):
         server = await site.server(**ON)

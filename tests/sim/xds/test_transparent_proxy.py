@@ -122,6 +122,7 @@ def test_transparent_proxy_routing_follows_intentions_and_mesh_config_entry():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_default_allow_makes_all_readable_services_upstreams():
     async def scenario(site):
         api = await site.server(**ON, default_intention_policy="allow")

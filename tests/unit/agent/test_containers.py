@@ -189,6 +189,7 @@ def test_services_track_container_lifecycle(tmp_path, version):
     run_with_registrar(tmp_path, scenario, Registry(**{"mine": MANUAL_SERVICE, STALE.id: STALE}), version=version)
 
 
+@pytest.mark.gate
 def test_services_survive_engine_outage_and_resync(tmp_path):
     async def scenario(engine, registry, log):
         await until(lambda: registry.services)

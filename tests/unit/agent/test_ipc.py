@@ -426,6 +426,7 @@ def test_monitors_are_limited_to_16():
     run(scenario)
 
 
+@pytest.mark.gate
 def test_slow_monitor_drops_lines():
     async def scenario(world):
         client = await (await world.dial()).greet()

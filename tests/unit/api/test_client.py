@@ -93,6 +93,7 @@ def test_every_exported_name_exists():
         assert all(getattr(module, name) is not None for name in module.__all__)
 
 
+@pytest.mark.gate
 def test_client_is_thread_safe_and_starts_no_threads(consul):
     before = set(threading.enumerate())
     with sync.Consul(consul.url) as client:

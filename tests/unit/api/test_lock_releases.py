@@ -50,6 +50,7 @@ def quick_retries(monkeypatch):
     monkeypatch.setattr(releases, "PAUSE_S", 0.01)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", HOLDERS)
 def test_failed_release_is_retried_without_lock_delay(consul, kind):
     with BlockingWithOutage(consul.url) as client:
@@ -76,6 +77,7 @@ async def test_async_release_retries_until_client_closes(consul):
     assert "release of other" not in [task.get_name() for task in asyncio.all_tasks()]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", HOLDERS)
 def test_session_of_closed_client_does_not_block_next_holder(consul, kind):
     with BlockingWithOutage(consul.url) as client, suppress(LockLost), HOLDERS[kind](client, ttl=3600):

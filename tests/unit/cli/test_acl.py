@@ -129,6 +129,7 @@ def test_newer_update_flags_keep_other_fields(agent):
         assert token["NodeIdentities"] == [{"NodeName": "n", "Datacenter": "dc1"}]
 
 
+@pytest.mark.gate
 def test_legacy_token_is_upgraded_to_policy(agent):
     body = json.dumps({"ID": "old", "Rules": 'key "old/" { policy = "write" }'}).encode()
     assert agent.call("PUT", f"/v1/acl/create?token={MANAGEMENT}", body).status == 200

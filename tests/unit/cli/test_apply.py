@@ -86,6 +86,7 @@ def test_error_names_file_and_line_and_writes_nothing(site):
     assert site.keys() == {}
 
 
+@pytest.mark.gate
 def test_prune_is_limited_to_directory_prefixes_and_kinds(site):
     site.write(SETTINGS | {"policies/old.hcl": RULES, "config/api.hcl": DEFAULTS.replace("web", "api")})
     assert site.apply()[0] == 0
@@ -101,6 +102,7 @@ def test_prune_is_limited_to_directory_prefixes_and_kinds(site):
     ]
 
 
+@pytest.mark.gate
 def test_concurrent_change_conflicts_and_rerun_succeeds(site, monkeypatch):
     site.write({f"kv/app/{number:03}": "mine" for number in range(200)} | {"kv/app/large": b"x" * 500_000})
     commit = keys._commit
@@ -153,6 +155,7 @@ def test_symbolic_links_are_refused(site, tmp_path):
     assert read_tree(tmp_path / "outside") == {}
 
 
+@pytest.mark.gate
 def test_reexport_removes_stale_settings_and_keeps_other_files(site):
     site.write(SETTINGS | {"notes.txt": "x", "config/README.md": "x"})
     assert site.apply()[0] == 0
@@ -232,6 +235,7 @@ def test_pruning_policy_in_use_warns_about_affected_tokens(site):
     assert code == 2 and "takes permissions from 1 token(s)" in err
 
 
+@pytest.mark.gate
 def test_redacted_private_key_causes_no_drift_or_export(site):
     site.write({"config/shop.json": json.dumps(certificate("shop"))})
     assert site.apply()[0] == 0

@@ -510,6 +510,7 @@ def test_watch_requires_agent_at_startup():
     assert err.startswith(f'Error querying Consul agent: Get "http://{CLOSED}/v1/agent/self": dial tcp ')
 
 
+@pytest.mark.gate
 def test_watch_exits_when_handler_fails():
     pair = {"Key": "k", "Value": base64.b64encode(b"v").decode(), "Flags": 0, "ModifyIndex": 3}
     with server(lambda *_: (200, [pair])) as address:

@@ -48,12 +48,14 @@ def test_non_lock_key_error_matches_consul(consul, holders, kind):
     assert f"Existing key does not match {kind} use" in errors
 
 
+@pytest.mark.gate
 def test_process_group_dies_with_lock_command(consul):
     with run_lock_command(consul, "-n=2") as command:
         command.kill()
         assert command.communicate(timeout=PATIENCE_S) == ("", "")
 
 
+@pytest.mark.gate
 def test_process_group_dies_when_child_kills_command_immediately(consul):
     done = subprocess.run(
         [sys.executable, "-m", "pyconsul_agent", "lock", "job", "kill -9 $PPID; sleep 600"], cwd=ROOT, check=False,

@@ -62,6 +62,7 @@ def test_status_lists_failing_instance_until_drained_and_deregistered(agent):
     )
 
 
+@pytest.mark.gate
 def test_status_on_a_client_agent_names_the_leader():
     with Cluster(servers=1, clients=1) as cluster:
         assert run(cluster.clients[0], "status", "CONSUL")[1].startswith(f"Leader: {cluster.leader.name}\n")

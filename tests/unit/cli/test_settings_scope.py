@@ -205,6 +205,7 @@ def test_apply_checks_all_permissions_before_writing(site, entry, lacking):
     assert code == 1 and lacking in err and "Nothing was written" in err
 
 
+@pytest.mark.gate
 def test_intention_created_by_id_can_be_exported_and_edited(site):
     intention = {"SourceName": "web", "DestinationName": "db", "Action": "allow", "Meta": {"owner": "shop"}}
     body = json.dumps(intention).encode()
@@ -217,6 +218,7 @@ def test_intention_created_by_id_can_be_exported_and_edited(site):
     assert site.apply("-dry-run")[0] == 0
 
 
+@pytest.mark.gate
 def test_printed_undo_commands_revert_only_that_run(site):
     site.write({"kv/app/a": "1", "kv/app/it's/b": "1", "kv/app/it's/c": "1", "config/web.hcl": DEFAULTS})
     site.write({MANIFEST: '{"Prefixes": ["app/"], "Exclude": ["app/state/"], "Kinds": ["*"]}'})

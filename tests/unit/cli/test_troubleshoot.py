@@ -324,6 +324,7 @@ def test_wait_flag_waits_for_server_promotion(monkeypatch, kind, servers, promot
     assert (code, len(pauses), "all is well" in out) == (0, waited_s, waited_s == promoted_at)
 
 
+@pytest.mark.gate
 def test_wait_flag_waits_for_a_critical_finding_that_appears_late(monkeypatch):
     pauses = []
     monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))

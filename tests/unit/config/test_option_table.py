@@ -315,6 +315,7 @@ def test_unusual_numbers_parse_or_give_one_line_error(data):
         assert str(error)
 
 
+@pytest.mark.gate
 @given(
     st.text(max_size=200) | st.binary(max_size=200).map(lambda raw: raw.decode("latin-1")),
     st.sampled_from(["json", "hcl"]),

@@ -259,6 +259,7 @@ async def test_deregistration_is_idempotent(version):
         assert (await consul.send("GET", "/v1/agent/services")).json() == {}
 
 
+@pytest.mark.gate
 async def test_ca_is_created_lazily_even_by_stale_follower_read():
     async with Cluster(servers=3) as cluster:
         follower = next(server for server in cluster.servers if server is not cluster.leader)

@@ -160,6 +160,7 @@ def test_advancing_time_keeps_application_connections(consul):
         assert slow.recv(12) == b"HTTP/1.1 200"
 
 
+@pytest.mark.gate
 @pytest.mark.consul(http_config={"read_header_timeout": "1s"})
 def test_slow_client_times_out_in_real_time(consul):
     with socket.create_connection(consul.http, timeout=5 * SLOWNESS) as slow:

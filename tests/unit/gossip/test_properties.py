@@ -88,6 +88,7 @@ class CheckedMember:
         self.known = nodes
 
 
+@pytest.mark.gate
 @settings(max_examples=60, deadline=None)
 @given(STEPS)
 def test_arbitrary_messages_keep_membership_invariants(steps):
@@ -96,6 +97,7 @@ def test_arbitrary_messages_keep_membership_invariants(steps):
         member.step(step)
 
 
+@pytest.mark.gate
 @settings(max_examples=100, deadline=None)
 @given(
     st.lists(st.tuples(st.binary(min_size=1, max_size=60), st.sampled_from(["", "a", "b"])), max_size=20),
@@ -176,6 +178,7 @@ def test_coalesced_events_give_same_final_state(steps):
         assert max(times, default=0) == max(matching, default=0)
 
 
+@pytest.mark.gate
 @given(st.lists(st.tuples(st.integers(0, 700), st.sampled_from("xyz")), max_size=60))
 def test_user_event_is_delivered_at_most_once(events):
     serf = Serf(SerfConfig(), name="me", tags={}, rng=random.Random(1))

@@ -276,6 +276,7 @@ def test_live_member_name_cannot_be_taken(meta):
     assert not any(host.of(NotifyLeave) for host in hosts)
 
 
+@pytest.mark.gate
 def test_same_seed_gives_same_run():
     def run(seed):
         world = World(seed, loss=0.1)

@@ -166,6 +166,7 @@ def test_suspicion_after_refusal_leaves_time_to_refute():
     assert rig.swim.suspicion_deadline("n3") == pytest.approx(rig.now + 2.0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(2))
 def test_lossy_pool_of_30_detects_failures_within_8s(seed):
     world = PoolWorld(seed, swim=lan_without_compression(), loss=0.05, snapshots=False)

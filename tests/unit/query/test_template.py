@@ -95,6 +95,7 @@ def test_unknown_template_type_is_rejected():
         check(PreparedQuery(name="q", template=QueryTemplateOptions(type="other")))
 
 
+@pytest.mark.gate
 @settings(max_examples=100, deadline=None)
 @given(st.text(max_size=30), st.text(alphabet="ab()[]{}?*+|\\^$,1z:P<>=", max_size=12), st.text(max_size=20))
 def test_arbitrary_template_renders_or_is_rejected(service, regexp, name):

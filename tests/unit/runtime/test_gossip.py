@@ -590,6 +590,7 @@ def test_due_timer_can_be_replaced_under_uvloop():
         runner.run(scenario())
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("stall_s", [0.9, 3.0, 20.0])
 def test_stalled_loop_does_not_suspect_peers(stall_s):
     with World(seed=3) as world:

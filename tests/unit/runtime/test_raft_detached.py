@@ -151,6 +151,7 @@ def test_stopping_leaves_a_replacement_log_intact(tmp_path):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_relative_symlinked_directory_is_detached_only_when_the_link_changes(tmp_path, monkeypatch):
     async def scenario(env):
         async with running_server(env, "link/raft") as (node, _):

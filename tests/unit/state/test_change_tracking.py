@@ -72,6 +72,7 @@ class FullReadFeed(Feed):
         return None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(2))
 @pytest.mark.parametrize("topic", [Topic.SERVICE_HEALTH, Topic.SERVICE_HEALTH_CONNECT])
 async def test_incremental_feed_matches_full_read(topic, seed):

@@ -210,6 +210,7 @@ def test_reset_fsm_equals_new_one():
     assert reset_machine.state_digest() == new_machine.state_digest()
 
 
+@pytest.mark.gate
 @settings(max_examples=150, deadline=None)
 @given(kind=st.sampled_from(sorted(commands.HANDLERS)), body=st.binary(max_size=40))
 def test_arbitrary_command_bytes_leave_no_open_transaction(kind, body):

@@ -36,6 +36,7 @@ def test_fuzzed_query_with_valid_header_never_raises(data, additional, answers):
 LABEL = st.binary(min_size=1, max_size=20)
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(st.lists(LABEL, min_size=1, max_size=8))
 def test_arbitrary_name_round_trips(labels):

@@ -140,6 +140,7 @@ def test_null_in_lists_and_maps_decodes_to_zero_value():
     assert decode(CheckType, {"Header": {"x": None, "y": ["1", None]}}).header == {"x": None, "y": ("1", "")}
 
 
+@pytest.mark.gate
 @given(st.recursive(st.none() | st.booleans() | st.integers() | st.floats() | st.text(), st.lists, max_leaves=3))
 def test_arbitrary_field_values_decode_or_are_rejected(value):
     for name in ("Tags", "Port", "Meta", "Weights", "Proxy", "EnableTagOverride", "TaggedAddresses"):

@@ -47,6 +47,7 @@ FIELDS = [b"From", b"Incarnation", b"Node", b"Addr", b"Port", b"Meta", b"Vsn", b
           b"SourcePort", b"SourceNode", b"Name", b"State", b"Other"]  # fmt: skip
 
 
+@pytest.mark.gate
 @given(messages)
 def test_fast_message_encoding_matches_general_codec(message):
     data = encode_message(message)

@@ -62,6 +62,7 @@ def test_nesting_is_bounded():
         parse("a {" * 100_000)
 
 
+@pytest.mark.gate
 @settings(max_examples=200, deadline=None)
 @given(st.text(alphabet=st.sampled_from('ab={}[]",\n 0.-<E#/*\\$é'), max_size=40))
 def test_fuzzed_hcl_raises_only_decode_error(text):

@@ -26,6 +26,7 @@ def split_values(data, *, cut=None):
     return decoded
 
 
+@pytest.mark.gate
 def test_ipc_replay_matches_recording_exactly():
     result = replay()
     assert not result.failed, result.failed[:3]

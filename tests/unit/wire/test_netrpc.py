@@ -119,6 +119,7 @@ def test_bodies_round_trip(bodies, step):
     assert decoded == bodies
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("module", [netrpc, yamux_frames], ids=["netrpc", "yamux_frames"])
 def test_doctests_pass(module):
     assert doctest.testmod(module) == (0, 1)

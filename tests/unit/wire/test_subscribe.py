@@ -172,6 +172,7 @@ def test_new_snapshot_event_has_no_index():
 # --- framing ----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.gate
 @given(st.lists(st.binary(max_size=40), max_size=8), st.integers(1, 30))
 def test_fragmented_body_is_framed(messages, step):
     body = b"".join(grpc.encode_message(message) for message in messages)

@@ -240,6 +240,7 @@ def test_zero_interval_disables_backups():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_deleted_backup_is_replaced_once_per_interval():
     async def scenario(site):
         node = await site.found(backup={"interval": "2m"})

@@ -34,6 +34,7 @@ async def change_summary(api, query=""):
     return [row.get("Key", row["Action"]) for row in rows]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("power_loss", [False, True])
 def test_restore_is_journaled_with_actor_and_invalidates_earlier_positions(power_loss):
     async def scenario(site):
@@ -130,6 +131,7 @@ def test_snapshot_without_acls_keeps_enrolled_cluster_secured():
     enrollment_support.simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("role", ["server", "client"])
 def test_agent_replaces_restored_instances_within_seconds(role):
     async def scenario(site):

@@ -99,6 +99,7 @@ def test_promotion_survives_restore_of_older_snapshot():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_certificate_https_names_come_only_from_server_config():
     async def scenario(site):
         server = await site.found(enrollment={"https_names": ["consul.service.consul", "192.0.2.7"]})
@@ -169,6 +170,7 @@ def test_promotion_completes_after_lost_response():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restore_across_backup_key_change_revokes_join_tokens():
     async def scenario(site):
         def warnings():

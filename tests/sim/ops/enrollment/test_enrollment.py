@@ -36,6 +36,7 @@ def test_enrolled_cluster_denies_outsiders_and_survives_founder_loss():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_server_secrets_never_reach_clients_or_responses():
     async def scenario(site):
         server = await site.found()

@@ -84,6 +84,7 @@ def test_single_use_of_old_gossip_key_is_not_reported(is_removed):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_persistent_wrong_gossip_key_is_reported_with_fix():
     async def scenario(site):
         server = await site.found()

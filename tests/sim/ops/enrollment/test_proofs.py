@@ -88,6 +88,7 @@ def test_legacy_proof_works_only_before_upgrade_or_after_rollback(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_enrollment_works_without_server_nonce(monkeypatch):
     greeting = GrantService._greeting
     monkeypatch.setattr(GrantService, "_greeting", lambda self, peer: replace(greeting(self, peer), nonce=""))
@@ -99,6 +100,7 @@ def test_enrollment_works_without_server_nonce(monkeypatch):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_restored_state_is_readable_by_0_3_0():
     async def scenario(site):
         server = await site.found(**QUIET)

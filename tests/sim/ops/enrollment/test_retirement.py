@@ -116,6 +116,7 @@ def test_client_forgets_retired_servers_unknown_to_restored_one(retired_before_i
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_retirement_does_not_refund_token_use():
     async def scenario(site):
         await site.found(**QUIET)
@@ -146,6 +147,7 @@ def test_last_contact_survives_restart():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_removal_plan_lists_effects_and_changes_nothing():
     async def scenario(site):
         await site.found(**QUIET)

@@ -46,6 +46,7 @@ def test_leader_replaces_unreadable_row_with_its_own_copy(key):
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_unreadable_join_token_admits_no_machine():
     async def scenario(site):
         server = await site.found()
@@ -60,6 +61,7 @@ def test_unreadable_join_token_admits_no_machine():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_unreadable_machine_counts_as_a_use_of_earlier_tokens():
     async def scenario(site):
         server = await site.found()

@@ -198,6 +198,7 @@ def test_enrolled_server_absent_from_raft_is_reported_missing():
     run(scenario, is_enrolled=True)
 
 
+@pytest.mark.gate
 def test_commit_probe_is_invisible_and_pauses_under_writes():
     async def scenario(idle):
         api, raft = API(idle.site.env.net, idle.leader), idle.leader.raft

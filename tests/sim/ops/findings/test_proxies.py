@@ -53,6 +53,7 @@ def test_unenforceable_and_rejected_config_is_reported_until_fixed():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_denied_stream_is_reported_until_served_or_abandoned():
     async def scenario(site):
         api = await site.server(**ON)
@@ -70,6 +71,7 @@ def test_denied_stream_is_reported_until_served_or_abandoned():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_proxy_waiting_for_ca_raises_proxy_not_served_finding():
     async def scenario(site):
         server = await site.server(connect={"enabled": False})
@@ -102,6 +104,7 @@ def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
     simulate(scenario)
 
 
+@pytest.mark.gate
 def test_sidecar_that_passes_its_checks_without_a_stream_is_reported():
     async def scenario(site):
         api = await site.server(**ON)
@@ -117,6 +120,7 @@ def test_sidecar_that_passes_its_checks_without_a_stream_is_reported():
     simulate(scenario)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("access", ["read", "deny"])
 def test_unauthorized_terminating_gateway_service_is_reported_until_unlinked(access):
     async def scenario(site):

@@ -73,6 +73,7 @@ def test_unchecked_restarts_keep_the_failure_that_began_a_crash_loop(first_run_s
     on_one_server(scenario)
 
 
+@pytest.mark.gate
 def test_alarm_that_0_5_0_stored_for_healthy_runs_ends():
     async def scenario(office):
         await MISSING_SERVICES.put(office.n1.raft, MissingService(name="job", index=1, cause=CRASH_LOOP), "job")
@@ -101,6 +102,7 @@ def test_only_an_unlisted_missing_service_expires_and_is_not_called_recovered():
     on_one_server(scenario, {"after": "10s"}, {"services": ["db"]})
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("end", ["deadline", "passed once", "neighbor fails"])
 def test_slow_start_next_to_a_healthy_instance_is_only_a_warning(end):
     async def scenario(office):

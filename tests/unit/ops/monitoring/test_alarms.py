@@ -66,6 +66,7 @@ def test_flapping_check_does_not_flood(bad_s, good_s, most):
     assert len(messages(lambda now: [WEB] if now % (bad_s + good_s) < bad_s else [], 8000)) == most
 
 
+@pytest.mark.gate
 def test_flapping_within_an_open_incident_does_not_flood():
     assert len(messages(lambda now: [WEB, WEB_DOWN] if now % 80 < 40 else [WEB], 4000)) == 2
 
