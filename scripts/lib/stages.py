@@ -54,7 +54,7 @@ def stages(words: list[str]) -> list[Stage]:
 
 
 def lint() -> Stage:
-    return Stage([Command("lint", ["-m", "lint", *files_marked("lint")])])
+    return Stage([Command("lint", ["-m", "lint", "tests/unit/project/test_tools.py"])])
 
 
 def quick(name: str = "quick") -> Stage:

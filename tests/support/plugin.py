@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import gc
 import os
 import secrets
 import shutil
@@ -50,7 +51,9 @@ def pytest_configure() -> None:
 def pytest_collection() -> Generator[None, object, object]:
     """What the imports of tests make stays, so each worker would look for garbage in it in vain."""
     with pause_gc():
-        return (yield)
+        result = yield
+        gc.freeze()
+    return result
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -1,6 +1,7 @@
 """Mixed clusters: what is asked of a real client, and how its answers are compared."""
 
 import contextlib
+import functools
 import json
 import socket
 from dataclasses import replace
@@ -41,6 +42,7 @@ ROUTES = (
 """Of a client with default settings. `/v1/agent/leave` ends it, and is the interrupt's way as well."""
 
 
+@functools.cache
 def requested_paths():
     steps = [step for name in mixed_api.names() for step in mixed_api.load_scenario(name)["steps"]]
     return {step["do"].split(" ")[1].partition("?")[0] for step in steps if "do" in step}
