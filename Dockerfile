@@ -21,6 +21,7 @@ RUN /opt/build/bin/pip wheel --no-index --no-deps --no-build-isolation --wheel-d
 
 FROM ${BASE_IMAGE} AS runtime
 # The official image has the user `consul` with these IDs, and these tools. BusyBox provides nc, nslookup, ping and ps.
+# Debian 13 no longer includes adduser, which images that are built on this one may call.
 RUN groupadd --system --gid 850 pyconsul \
  && useradd --system --home-dir /data --no-create-home --uid 850 --gid 850 pyconsul \
  && groupadd --non-unique --gid 1000 consul \
@@ -28,7 +29,7 @@ RUN groupadd --system --gid 850 pyconsul \
  && install -d -o pyconsul -g pyconsul /data /config \
  && install -d -o pyconsul -g consul -m 775 /consul/data /consul/config \
  && apt-get update \
- && apt-get install -y --no-install-recommends busybox ca-certificates curl dumb-init gosu iptables jq openssl wget \
+ && apt-get install -y --no-install-recommends adduser busybox ca-certificates curl dumb-init gosu iptables jq openssl wget \
  && rm -rf /var/lib/apt/lists/* \
  && mkdir /opt/busybox \
  && busybox --install -s /opt/busybox \

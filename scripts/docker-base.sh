@@ -10,7 +10,7 @@
 # package index and debootstrap, which is installed with apt-get if missing. Takes about a minute.
 set -eu
 checkout=$(cd "$(dirname "$0")/.." && pwd)
-packages=ca-certificates,python3,python3-venv,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
+packages=ca-certificates,python3,python3-venv,adduser,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
 
 name=pyconsul-base suite=trixie mirror='' keep='' force=''
 while [ $# -gt 0 ]; do
