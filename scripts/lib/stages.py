@@ -77,7 +77,7 @@ def real_programs(selection: str) -> list[Stage]:
     """The slower tests. Those marked `process` have their own stage, so that compilers do not slow their clusters."""
     slow = "(gate or heavy or docker) and not process"
     heavy = [workers(PROCESSORS + 1), "-m", f"{slow} and {selection}", *files_marked("gate", "heavy", "docker")]
-    processes = [workers(2 * PROCESSORS), "-m", f"process and {selection}", *files_marked("process")]
+    processes = [workers(2 * PROCESSORS + 1), "-m", f"process and {selection}", *files_marked("process")]
     return [Stage([Command("heavy", [*HANGING, *heavy])]), Stage([Command("process", [*HANGING, *processes])])]
 
 
