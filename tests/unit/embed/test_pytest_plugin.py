@@ -102,6 +102,7 @@ def test_plugin_works_with_xdist(tests):
 
 
 @pytest.mark.heavy
+@pytest.mark.usefixtures("without_coverage")
 def test_plugin_is_lazy_and_works_without_pytest_asyncio(tests):
     code = """
 import sys
@@ -112,7 +113,7 @@ def test_imports():
 def test_blocking(consul):
     consul.kv.put("a", "1")
 """
-    outcome, output = tests(code, plugins=())
+    outcome, output = tests(code, plugins=("-p", "no:debugging"))  # from Python 3.14 on, pdb imports asyncio
     assert outcome == {"passed": 2}, output
 
 
