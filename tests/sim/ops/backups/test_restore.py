@@ -120,6 +120,22 @@ def test_cluster_with_quorum_is_not_restored_or_split():
     simulate(scenario)
 
 
+@pytest.mark.heavy
+def test_backup_from_before_a_new_ca_is_refused_while_a_server_survives():
+    async def scenario(site):
+        first, second, *_ = await site.whole(backup=OFTEN)
+        copies = await save_backup(site, first)
+        await rotate(site, "ca")
+        first.kill()
+        second.kill()
+        await asyncio.sleep(20)
+        refusal = await site.refusal(restorer(site, copies))
+        assert "the CA was replaced after this archive" in refusal
+        assert "from the server at 10.0.0.3:8300" in refusal
+
+    simulate(scenario)
+
+
 @pytest.mark.long
 def test_backup_with_outdated_ca_is_refused_while_newer_server_runs():
     async def scenario(site):

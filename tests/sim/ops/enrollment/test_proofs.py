@@ -15,6 +15,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.server.metadata_tables import TRUST
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest, Trust
+from pyconsul_agent.structs.recovery import RecoveryRequest
 from pyconsul_agent.wire.go.gojson_reader import parse
 from tests.sim.enrollment_support import ROUTES, rotate, simulate, trust_secrets
 from tests.sim.takeover_support import QUIET, restore, wait_until_leader
@@ -58,6 +59,29 @@ def test_replayed_request_is_rejected(monkeypatch):
         assert (await request_grant(site, server, client)).grant.role == "client"
         with pytest.raises(RPCError, match="for another server or connection"):
             await request_grant(site, server, client)
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_replayed_recovery_request_is_rejected(monkeypatch):
+    async def scenario(site):
+        server = await site.found(**QUIET)
+        key = issuing.load_key(site.read(server, "enrollment.key"))
+        exchange = EnrollmentClient(site.env.net, site.env.clock, key, "server.dc1.consul")
+        trust = server.server._enrolling._rows.trust()
+        captured_csrs = []
+        request_for = certificates.create_signing_request
+
+        def first_request(key, audience):
+            captured_csrs.append(request_for(key, audience))
+            return captured_csrs[0]
+
+        monkeypatch.setattr(certificates, "create_signing_request", first_request)
+        report = await exchange.recover(server.ip, 8300, RecoveryRequest(), trust)
+        assert report.has_leader
+        with pytest.raises(RPCError, match="for another server or connection"):
+            await exchange.recover(server.ip, 8300, RecoveryRequest(), trust)
 
     simulate(scenario)
 
