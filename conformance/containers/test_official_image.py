@@ -1,6 +1,7 @@
 """Setups for the official image work with the `consul` target when only the image's name changes."""
 
 import os
+import re
 import subprocess
 
 import pytest
@@ -59,6 +60,18 @@ def test_default_start_runs_dev_agent_like_official_image(start_container):
     lines = docker("exec", container, "sh", "-ec", script).splitlines()
     assert lines == ["color", "blue", "uid=100(consul) gid=1000(consul) groups=1000(consul)"]
     assert {row.split()[1] for row in docker("top", container, "-o", "pid,uid").splitlines()[1:]} == {"100"}
+
+
+@pytest.mark.gate
+def test_image_has_the_python_and_debian_that_its_base_names(image):
+    """The substitute base image takes that name, so it must not test another Python or OpenSSL."""
+    ((version, suite),) = re.findall(r"BASE_IMAGE=python:([\d.]+)-slim-(\w+)", (ROOT / "Dockerfile").read_text())
+    script = "python3 -V; . /etc/os-release; echo $VERSION_CODENAME; command -v adduser"
+    python, debian, adduser = docker(
+        "run", "--rm", "--network=none", "--entrypoint=sh", image, "-ec", script
+    ).splitlines()
+    assert python.startswith(f"Python {version}.")
+    assert (debian, adduser) == (suite, "/usr/sbin/adduser")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another group")
