@@ -211,11 +211,17 @@ def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
         if open_fds:
             os.close(open_fds.pop())
 
+    def read_with_lock(pipe):
+        # Nothing follows this block. Python 3.12 would jump back to such code from the block's handler, and a function
+        # with that kind of jump is not interrupted while it waits in a `for`.
+        with lock:
+            lose(lock)
+            for _ in pipe:
+                pass
+
     monkeypatch.setattr(interrupts, "_sender", lambda: send_and_wake)
-    with open(reading, "rb") as pipe, pytest.raises((LockInterrupt, LockLost)), lock:
-        lose(lock)
-        for _ in pipe:
-            pass
+    with open(reading, "rb") as pipe, pytest.raises((LockInterrupt, LockLost)):
+        read_with_lock(pipe)
     next(sessions for sessions in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not sessions)
 
 
