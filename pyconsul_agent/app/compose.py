@@ -532,11 +532,15 @@ class Agent:
         return self._dns.failing_recursors()
 
     def _configure_notifications(self) -> None:
-        """Apply the receivers and the heartbeat, if this is a server."""
+        """Apply the required services, the receivers and the heartbeat, if this is a server."""
         options = self.options
         node = self.delegate
+        if isinstance(node, ClientNode):
+            return
+        filtered_services = [name for receiver in options.notifications for name in receiver.services]
+        node.monitoring.set_listed_services([*options.required_services, *filtered_services])
         is_wanted = options.notifications or options.heartbeat.url
-        if self._notifications is None and is_wanted and not isinstance(node, ClientNode):
+        if self._notifications is None and is_wanted:
             from pyconsul_agent.ops.monitoring.notifications.driver import Notifications
 
             self._notifications = Notifications(options, self._env, self._log, node, self._handler_client)

@@ -415,9 +415,12 @@ def _peering_host(options: Options) -> str:
 
 
 def notifications_digest(options: Options) -> str:
-    """Return an ID that is the same on servers with the same receivers and heartbeat. Headers may differ."""
+    """Return an ID that is the same on servers with the same settings for notifications. Headers may differ."""
     receivers = [
         (block.name, block.url, block.format, block.after, block.severity, sorted(block.services))
         for block in options.notifications
     ]
-    return settings_digest(sorted(receivers), options.heartbeat.url, options.heartbeat.interval)
+    digest = settings_digest(sorted(receivers), options.heartbeat.url, options.heartbeat.interval)
+    if not options.required_services:  # the same ID as on a server whose release lacks this key
+        return digest
+    return settings_digest(digest, sorted(set(map(str.lower, options.required_services))))

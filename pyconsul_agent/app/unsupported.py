@@ -32,6 +32,8 @@ def ignored_option_warnings(options: Options) -> list[str]:
     lines = [f"{name} is set, but has no effect in this version" for name in IGNORED_KEYS if _is_set(options, name)]
     if options.notifications and not options.server:
         lines.append("notifications is set, but has no effect on a client agent: set it on the servers")
+    if options.required_services and not options.server:
+        lines.append("required_services is set, but has no effect on a client agent: set it on the servers")
     if options.heartbeat.url and not options.server:
         lines.append("heartbeat.url is set, but has no effect on a client agent: set it on the servers")
     return [*lines, *ca_warnings(options), *_ports_without_certificate(options), *_services_without_address(options)]

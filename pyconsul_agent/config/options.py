@@ -596,6 +596,7 @@ class Options(Record, kw_only=True):
     """The paths of the checks in files that use the pre-1.0 `script` key."""
     watches: tuple[Raw, ...] = blocks(reloads=True)
     notifications: tuple[ReceiverOptions, ...] = sections(ReceiverOptions, reloads=True)
+    required_services: tuple[str, ...] = texts(reloads=True)
     heartbeat: HeartbeatOptions = section(HeartbeatOptions(), reloads=True)
     config_entries: Raw = block()
 

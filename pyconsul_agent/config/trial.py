@@ -38,6 +38,7 @@ def restrict_to_loopback(options: Options) -> Options:
         checks=(),
         watches=(),
         notifications=(),
+        required_services=(),
         heartbeat=replace(options.heartbeat, url=""),
         register_containers="",
         external_checks=ExternalCheckOptions(),

@@ -84,6 +84,8 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
     options = resolve_tls_options(options)
     _validate_definitions(options)
     _validate_notifications(options)
+    if warning := receivers_warning(options):
+        options = _with_warning(options, warning)
     _validate_unique_addresses(options)
     return _apply_defaults(options)
 
@@ -529,10 +531,25 @@ def _validate_notifications(options: Options) -> None:
                 raise ConfigError(f"{key}: headers must map header names to printable ASCII text")
             if name.lower() in ("content-length", "transfer-encoding", "connection"):
                 raise ConfigError(f"{key}: headers cannot set {name}")
+    if not all(options.required_services):
+        raise ConfigError('required_services must be a list of names, such as ["web"]')
     if options.heartbeat.url:
         _check_secret_url("heartbeat.url", options.heartbeat.url)
     if not 1 <= options.heartbeat.interval <= DAY_S:
         raise ConfigError('heartbeat.interval must be a duration from "1s" to "24h"')
+
+
+def receivers_warning(options: Options) -> str | None:
+    """Return a warning if there are receivers, and their filters drop the messages about a failing server.
+
+    A filter with the service `consul` is no exception: a server that has left the catalog no longer runs that service.
+    """
+    if not options.notifications or any(not receiver.services for receiver in options.notifications):
+        return None
+    return (
+        "every receiver is filtered by `services`, so a failing server, a full disk or a full quota can go unreported: "
+        "add a receiver without that filter, and list the services that must exist in `required_services`"
+    )
 
 
 def _check_secret_url(key: str, url: str) -> None:

@@ -591,8 +591,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "notifications-differ": Kind(
         severity=WARNING,
-        when="a server's `notifications` or `heartbeat` differ from the leader's",
-        action="Give all servers the same `notifications` and `heartbeat`, and reload them.",
+        when="a server's `notifications`, `required_services` or `heartbeat` differ from the leader's",
+        action="Give all servers the same `notifications`, `required_services` and `heartbeat`, and reload them.",
         hold_s=HANDOVER_S,
     ),
     "peering-failing": Kind(
@@ -828,7 +828,7 @@ KINDS: Mapping[str, Kind] = {
     "service-missing": Kind(
         severity=CRITICAL,
         when="a service's last instance was removed after a check had failed, or went away with its "
-        "machine. It ends after 24 hours, unless a receiver lists the service or its enrolled machine "
+        "machine. It ends after 24 hours, unless the service is required or its enrolled machine "
         "is still absent",
         is_finding=False,
         topic=SERVICE,
@@ -836,8 +836,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "service-required": Kind(
         severity=CRITICAL,
-        when="a service that a receiver lists has no instance",
-        action="Start the service, or remove it from `services` in the servers' `notifications`.",
+        when="a service in `required_services`, or in a receiver's `services`, has no instance",
+        action="Start the service, or remove it from the servers' `required_services` and their receivers' `services`.",
         is_finding=False,
         topic=SERVICE,
         covers=_SERVICE_FAILURES,

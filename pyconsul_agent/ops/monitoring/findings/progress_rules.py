@@ -194,7 +194,10 @@ def notification_faults(observations: Observations) -> Iterator[Condition]:
                 and peer.report.leads
                 and peer.report.notifications not in ("", observations.notification_settings)
             ):
-                summary = f"This server's `notifications` or `heartbeat` differ from those of the leader, {peer.name}."
+                summary = (
+                    "This server's `notifications`, `required_services` or `heartbeat` differ from those of the "
+                    f"leader, {peer.name}."
+                )
                 yield Condition("notifications-differ", observations.node, summary)
 
 

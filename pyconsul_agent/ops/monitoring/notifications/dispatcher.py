@@ -82,7 +82,7 @@ class Dispatcher:
             delivery = self._monitor.watchdog.run("notification delivery", channel.deliver)
             channels[receiver] = (channel, self._tasks.start_task(delivery, "notification delivery"))
         self._channel_tasks = dict(channels[receiver] for receiver in receivers)
-        self._monitor.set_listed_services([name for receiver in receivers for name in receiver.services])
+        self._sender.wake()
 
     async def close(self) -> None:
         """Stop tracking and sending."""

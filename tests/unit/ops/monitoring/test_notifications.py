@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from pyconsul_agent.app.settings import notifications_digest
 from pyconsul_agent.errors import ConfigError, DeliveryError
 from pyconsul_agent.ops.monitoring.notifications.driver import configured_receivers, response_text, retry_after_s
 from pyconsul_agent.ops.monitoring.notifications.incidents import find_receiver
@@ -61,6 +62,17 @@ def test_invalid_receiver_error_omits_url(block, error):
     with pytest.raises(ConfigError, match=rf"notifications\[0\].*{error}") as exc_info:
         load_options({"notifications": [block]})
     assert "s3cr3t" not in str(exc_info.value)
+
+
+def test_required_service_needs_a_name():
+    with pytest.raises(ConfigError, match="required_services must be a list of names"):
+        load_options({"required_services": [""]})
+
+
+def test_servers_differ_only_if_they_require_other_services():
+    lists = ([], ["db"], ["db", "web"], ["web", "DB"])
+    digests = [notifications_digest(load_options({"required_services": names})) for names in lists]
+    assert len(set(digests)) == 3 and digests[2] == digests[3]
 
 
 def test_receiver_repr_omits_url_secrets():
