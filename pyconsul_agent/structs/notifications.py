@@ -199,3 +199,5 @@ class NotificationTest(GoStruct):
 
     sender: str = wire("Sender", default="")
     results: tuple[ReceiverResult, ...] = wire("Results", default=())
+    warning: str = newer_field("Warning", default="")
+    """What the receivers will not be told, although they accept messages."""

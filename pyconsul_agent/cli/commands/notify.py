@@ -37,6 +37,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             context.print_line(printable(f"{result['Receiver']}: {outcome}"))
             if response := result.get("Response"):
                 context.print_line(printable(f"    response: {response}"))
+    if warning := reply.get("Warning"):
+        context.print_error(printable(f"Warning: {warning}"))
     if results:
         _warn_of_unreported_problems(context, api)
     return int(not results or any(result["Error"] for result in results))

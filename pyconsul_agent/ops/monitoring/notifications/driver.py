@@ -13,6 +13,7 @@ from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.validate import receivers_warning
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -25,7 +26,7 @@ from pyconsul_agent.ops.monitoring.notifications.messages import Message
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.node import ServerNode
-from pyconsul_agent.structs.notifications import Receiver, ReceiverResult
+from pyconsul_agent.structs.notifications import NotificationTest, Receiver, ReceiverResult
 
 DELIVERY_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 1024
@@ -49,6 +50,7 @@ class Notifications:
         self._env = env
         self._client = client
         self._receivers: Sequence[Receiver] = ()
+        self._warning: str | None = None
         monitor = node.monitoring
         log = log.named("notifications")
         sender = Sender(
@@ -74,6 +76,7 @@ class Notifications:
     def apply_options(self, options: Options) -> None:
         """Apply new options."""
         self._receivers = configured_receivers(options)
+        self._warning = receivers_warning(options)
         self._dispatcher.set_receivers(self._receivers)
         self._heartbeat.configure(options.heartbeat.url, options.heartbeat.interval)
 
@@ -94,11 +97,12 @@ class Notifications:
     def _heartbeat_label(self) -> str:
         return f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"
 
-    async def _send_test(self) -> tuple[ReceiverResult, ...]:
+    async def _send_test(self) -> NotificationTest:
         deliveries = self._dispatcher.test_messages()
         if self._heartbeat.url:
             deliveries.append((self._heartbeat_label(), self._send_heartbeat(self._heartbeat.url)))
-        return tuple(await asyncio.gather(*(_test_result(label, delivery) for label, delivery in deliveries)))
+        results = await asyncio.gather(*(_test_result(label, delivery) for label, delivery in deliveries))
+        return NotificationTest(results=tuple(results), warning=self._warning or "")
 
     async def _post_notification(self, receiver: Receiver, message: Message) -> str:
         """Send a notification. A redirect is a failure: following it would turn the POST into a GET."""

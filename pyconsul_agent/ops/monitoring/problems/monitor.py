@@ -51,7 +51,6 @@ from pyconsul_agent.structs.notifications import (
     NotificationTestRequest,
     Problem,
     ProblemList,
-    ReceiverResult,
 )
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.wire.go.gotypes import quote
@@ -102,7 +101,7 @@ class ProblemMonitor(RPCService):
         """Keeps a loss from being stored again while it is being dismissed."""
         self._gauge_labels: set[tuple[str, str]] = set()
         self._down_reads_left: dict[str, int] = {}
-        self.send_test: Callable[[], Awaitable[tuple[ReceiverResult, ...]]] | None = None
+        self.send_test: Callable[[], Awaitable[NotificationTest]] | None = None
         """Set once notifications are configured."""
         core.store.on_commit = self._on_commit
 
@@ -308,7 +307,8 @@ class ProblemMonitor(RPCService):
     @rpc_handler(methods.NOTIFICATION_TEST)
     async def test(self, request: NotificationTestRequest) -> NotificationTest:
         """Send a test message to every receiver, whatever its filters."""
-        return NotificationTest(sender=self._name, results=await self.send_test() if self.send_test else ())
+        reply = await self.send_test() if self.send_test else NotificationTest()
+        return replace(reply, sender=self._name)
 
     def _on_commit(self, index: int, replaced_rows: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables
