@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.ops.monitoring.kinds import KIND_ORDER, NETWORK, Kind, kind_named
 from pyconsul_agent.record import Record
-from pyconsul_agent.structs.diagnosis import SEVERITIES
+from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES
 from pyconsul_agent.structs.notifications import FINDING, NODE, Problem
 
 Topic = tuple[str, str, str]
@@ -56,6 +56,11 @@ class Condition(Record):
     def severity(self) -> str:
         """How bad it is now."""
         return self.level or self.row.severity
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether its node cannot reach a leader."""
+        return self.row.is_cut_off and self.severity == CRITICAL
 
     @property
     def action(self) -> str:

@@ -40,8 +40,10 @@ class Kind(Record, kw_only=True):
     """The kinds that it causes in other incidents: on its node, in the cluster, or where `causes` names it."""
     replaces: tuple[str, ...] = ()
     """The findings of the same node that are not even shown, because their advice would mislead."""
+    worsens: tuple[str, ...] = ()
+    """The milder kinds that end when this one begins on their node. Their incidents stay open while it lasts."""
     affects_all_nodes: bool = False
-    """Whether `explains` and `replaces` apply to every node."""
+    """Whether `explains`, `replaces` and `worsens` apply to every node."""
     hold_s: float = 0.0
     """How long a finding must last to be shown, since it can occur briefly in a healthy cluster."""
     public: str = ""
@@ -119,6 +121,7 @@ KINDS: Mapping[str, Kind] = {
         "data. Undo the move or mount, or run `snapshot save -stale` on each server and follow "
         '"Deleted or replaced files" on the manual\'s Recovery page.',
         forbids_stop=True,
+        worsens=("snapshot-missing",),
     ),
     "snapshot-missing": Kind(
         severity=CRITICAL,
@@ -152,16 +155,19 @@ KINDS: Mapping[str, Kind] = {
         when="the leader is refusing writes that add data",
         action=_FREE_SPACE_ADVICE,
         public="The servers are refusing new data. Run `troubleshoot` on the leader.",
+        worsens=("quota-low",),
     ),
     "disk-stalled": Kind(
         severity=CRITICAL,
         when="a write to the data directory, on a server or a client, has not finished for 5 s",
         action="Check the disk and the kernel log. If the agent is a server, stop it until the disk is working again.",
+        worsens=("disk-slow",),
     ),
     "disk-failing": Kind(
         severity=CRITICAL,
         when="a write to the data directory fails, for example because the file system is read-only",
         action="Check that the data directory exists and is writable, and read the kernel log.",
+        worsens=("disk-slow", "disk-stalled"),
     ),
     "disk-slow": Kind(
         severity=WARNING,
@@ -173,6 +179,7 @@ KINDS: Mapping[str, Kind] = {
         when="within the last 20 s, the agent had too few free file descriptors to accept new connections",
         action="Find the program that holds the connections, or raise the agent's limit (LimitNOFILE=, "
         "--ulimit nofile=).",
+        worsens=("config-invalid",),
     ),
     "event-loop-late": Kind(
         severity=WARNING,
@@ -217,6 +224,7 @@ KINDS: Mapping[str, Kind] = {
             "takeover-unconfirmed",
         ),
         affects_all_nodes=True,
+        worsens=("takeover-unconfirmed",),
     ),
     "removed-server-running": Kind(
         severity=CRITICAL,
@@ -243,6 +251,7 @@ KINDS: Mapping[str, Kind] = {
         severity=CRITICAL,
         when="a CA in the agent's certificate chain has expired",
         action=_NEW_CA_ADVICE,
+        worsens=("ca-expiring",),
     ),
     "ca-not-yet-valid": Kind(
         severity=CRITICAL,
@@ -254,6 +263,7 @@ KINDS: Mapping[str, Kind] = {
         when="the agent's certificate for the server port or HTTPS has expired",
         action=_NEW_CERTIFICATE_ADVICE,
         enrolled_action=_RENEWAL_ADVICE,
+        worsens=("certificate-expiring",),
     ),
     "certificate-not-yet-valid": Kind(
         severity=CRITICAL,
@@ -287,6 +297,7 @@ KINDS: Mapping[str, Kind] = {
         "new files from `cluster credentials -renew`. If this server was reinstalled with -init and "
         "without -restore, stop it instead, and enroll it in the existing cluster.",
         is_cut_off=True,
+        worsens=("join-failed",),
     ),
     "name-taken": Kind(
         severity=CRITICAL,
@@ -320,6 +331,7 @@ KINDS: Mapping[str, Kind] = {
         severity=CRITICAL,
         when="a server has [the log of another cluster](../guides/troubleshooting.md#a-server-from-another-cluster)",
         action=_REJOIN_ADVICE,
+        worsens=("foreign-log",),
     ),
     "foreign-log": Kind(
         severity=CRITICAL,
@@ -426,6 +438,7 @@ KINDS: Mapping[str, Kind] = {
         when="the leader has been waiting 5 s for a write to be committed",
         action="Check the servers' disks and the network between them. Stop a server whose disk is "
         "unresponsive, provided that the other servers are healthy and form a majority.",
+        worsens=("commits-slow",),
     ),
     "fatal-error": Kind(
         severity=CRITICAL,
@@ -447,11 +460,13 @@ KINDS: Mapping[str, Kind] = {
         severity=CRITICAL,
         when="the agent has no ACL token, and is not allowed to register its node",
         action="Create a token with the node's identity, and set it with `acl set-agent-token agent`.",
+        worsens=("token-too-weak",),
     ),
     "token-unknown": Kind(
         severity=CRITICAL,
         when="the servers do not recognize one of the tokens in `acl.tokens`, or `external_checks.token`",
         action="Create a new token, and set it with `acl set-agent-token` or in the configuration.",
+        worsens=("token-too-weak",),
     ),
     "token-too-weak": Kind(
         severity=WARNING,
@@ -476,6 +491,7 @@ KINDS: Mapping[str, Kind] = {
         "new one or restart its Nomad job.",
         hold_s=HOLD_S,
         public="The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
+        worsens=("token-too-weak",),
     ),
     "connect-ca-missing": Kind(
         severity=CRITICAL,
@@ -496,6 +512,7 @@ KINDS: Mapping[str, Kind] = {
         severity=CRITICAL,
         when="Connect's root or signing intermediate has expired",
         action=_ROTATE_CA_ADVICE,
+        worsens=("connect-ca-expiring",),
     ),
     "connect-ca-not-yet-valid": Kind(
         severity=CRITICAL,
@@ -508,6 +525,7 @@ KINDS: Mapping[str, Kind] = {
         when="files created by `cluster credentials` have expired, or were invalidated by a rotation",
         action=_NEW_CREDENTIALS_ADVICE,
         public=_CREDENTIALS_SUMMARY,
+        worsens=("credentials-expiring",),
     ),
     "renewal-failing": Kind(
         severity=WARNING,
@@ -525,6 +543,7 @@ KINDS: Mapping[str, Kind] = {
         action="Fix the configuration or the permissions of its files, and reload the agent before you restart it.",
         public="The agent's last reload failed, so its next start may fail too. Run `troubleshoot` on its "
         "machine to see the error.",
+        worsens=("config-invalid",),
     ),
     "config-invalid": Kind(
         severity=WARNING,
@@ -550,6 +569,7 @@ KINDS: Mapping[str, Kind] = {
         when="an enrolled server cannot write or verify a [backup](../guides/backup.md). The summary "
         "includes the cause and the age of the newest backup",
         action="Free up space on the disk, check the directory's permissions, or set backup.path to another directory.",
+        worsens=("backup-overdue",),
     ),
     "backup-overdue": Kind(
         severity=WARNING,
@@ -609,6 +629,7 @@ KINDS: Mapping[str, Kind] = {
         severity=WARNING,
         when="a peer cluster has deleted the peering, but this cluster has not",
         action="Remove the peering with `peering delete`. To peer again, generate a new token.",
+        worsens=("peering-failing",),
     ),
     "peering-port-closed": Kind(
         severity=WARNING,
@@ -684,6 +705,7 @@ KINDS: Mapping[str, Kind] = {
         "configuration, including its intentions.",
         public="A proxy is not receiving any configuration. Run `troubleshoot` on its machine to see which "
         "proxy and why.",
+        worsens=("proxy-config-incomplete", "proxy-config-rejected"),
     ),
     "proxy-config-rejected": Kind(
         severity=WARNING,
@@ -887,6 +909,7 @@ KINDS: Mapping[str, Kind] = {
         action="Add servers, or run `pyconsul notify dismiss -servers` if one is enough.",
         is_finding=False,
         topic=CLUSTER,
+        worsens=("no-failure-tolerance",),
     ),
     "api-gateway-refused": Kind(
         severity=CRITICAL,

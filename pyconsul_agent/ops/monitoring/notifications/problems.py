@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, topic_of
-from pyconsul_agent.ops.monitoring.kinds import NETWORK
+from pyconsul_agent.ops.monitoring.kinds import NETWORK, kind_named
 from pyconsul_agent.ops.monitoring.problems.grouping import describe_problem, to_problem
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.failing_instances import MAINTENANCE, failing_checks, failing_instances, instance_count
@@ -73,7 +73,7 @@ def message_problem(receiver: Receiver, conditions: Sequence[Condition], earlier
 def unconfirmed_resolutions(
     receiver: Receiver, reported_problems: Sequence[Problem], conditions: Sequence[Condition], store: Store
 ) -> set[Topic]:
-    """Return the reported topics that may have disappeared only because their subject has."""
+    """Return the reported topics that may have disappeared only because their subject has, or because it got worse."""
     if not reported_problems:
         return set()
     down_services = {
@@ -88,13 +88,19 @@ def unconfirmed_resolutions(
         if any(check.service_id and not is_worse(receiver.severity, check.status) for check in instance.checks)
     }
     unobserved_nodes = {condition.node for condition in conditions if condition.row.hides_findings}
+    cut_off_nodes = {condition.node for condition in conditions if condition.is_cut_off}
+    superseding = [condition for condition in conditions if condition.row.worsens or condition.row.replaces]
     reported_services = {problem.name.lower() for problem in reported_problems if problem.kind == SERVICE}
 
     def is_unconfirmed(problem: Problem) -> bool:
+        if any(_supersedes(condition, problem) for condition in superseding):
+            return True
+        if problem.kind == NODE and problem.name in cut_off_nodes:
+            return True
         if problem.kind == FINDING:
             if problem.name == LOG_REVERTED:  # it names no node, and any client may be the only one that reports it
                 return bool(unobserved_nodes)
-            return problem.node in unobserved_nodes
+            return problem.node in unobserved_nodes or problem.node in cut_off_nodes
         if problem.kind == SERVICE:
             return problem.name.lower() in failing_services
         still_down = down_services.intersection(name.lower() for name in problem.down or ())
@@ -103,6 +109,16 @@ def unconfirmed_resolutions(
         return bool(still_down)
 
     return {topic_of(problem) for problem in reported_problems if is_unconfirmed(problem)}
+
+
+def _supersedes(condition: Condition, problem: Problem) -> bool:
+    """Return whether a condition has taken the place of a reported problem, as a full quota does of a low one."""
+    earlier_kinds = (*condition.row.worsens, *condition.row.replaces)
+    if problem.kind == FINDING:
+        return problem.name in earlier_kinds and (condition.row.affects_all_nodes or condition.node == problem.node)
+    if problem.kind == NODE:
+        return condition.node == problem.name and any(kind_named(kind).topic == NODE for kind in earlier_kinds)
+    return False
 
 
 def no_leader_problem(server: str) -> Problem:

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from pyconsul_agent.ops.monitoring.condition import Condition, topic_of
+from pyconsul_agent.ops.monitoring.condition import Condition, is_worse, topic_of
 from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms
 from pyconsul_agent.ops.monitoring.notifications.causes import Causes, is_covered, with_covered
@@ -13,7 +13,7 @@ from pyconsul_agent.ops.monitoring.notifications.problems import (
     findings_to_send,
     unconfirmed_resolutions,
 )
-from pyconsul_agent.ops.monitoring.problems.grouping import by_topic
+from pyconsul_agent.ops.monitoring.problems.grouping import by_topic, to_problem
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.notifications import Incident, Problem, Receiver
@@ -179,6 +179,38 @@ def test_finding_stays_open_while_agent_is_unresponsive():
     disk = Problem(kind="finding", name="disk-space", node="c1")
     assert unconfirmed_resolutions(RECEIVER, [disk], [on_node("agent-silent", "c1")], Store()) == {topic_of(disk)}
     assert unconfirmed_resolutions(RECEIVER, [disk], [on_node("agent-silent", "c2")], Store()) == set()
+
+
+@pytest.mark.parametrize(
+    ("milder", "worse", "node"),
+    [
+        ("quota-low", "quota-exceeded", ""),
+        ("commits-slow", "commits-stalled", ""),
+        ("no-failure-tolerance", "servers-lost", ""),
+        ("disk-slow", "disk-stalled", "s3"),
+        ("backup-overdue", "backup-failing", "s3"),
+        ("token-too-weak", "certificate-refused", "c1"),
+        ("servers-unreachable", "certificate-refused", "c1"),
+        ("server-silent", "foreign-log", "s3"),
+        *((kind.replace("expired", "expiring"), kind, "s3") for kind in KINDS if kind.endswith("-expired")),
+    ],
+)
+def test_problem_that_gets_worse_is_not_resolved(milder, worse, node):
+    problem = to_problem([on_node(milder, node)])
+    assert unconfirmed_resolutions(RECEIVER, [problem], [on_node(worse, node)], Store()) == {topic_of(problem)}
+    assert unconfirmed_resolutions(RECEIVER, [problem], [on_node(worse, "other")], Store()) == set()
+    assert unconfirmed_resolutions(RECEIVER, [problem], [on_node("clock-skew", node)], Store()) == set()
+
+
+def test_problem_that_gets_milder_is_resolved():
+    exceeded = to_problem([on_node("quota-exceeded", "")])
+    assert unconfirmed_resolutions(RECEIVER, [exceeded], [on_node("quota-low", "")], Store()) == set()
+
+
+def test_kind_worsens_only_known_kinds_that_are_no_worse():
+    for name, row in KINDS.items():
+        for milder in row.worsens:
+            assert not is_worse(KINDS[milder].severity, row.severity), name
 
 
 def test_reverted_log_is_not_resolved_while_a_client_is_down():
