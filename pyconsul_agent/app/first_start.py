@@ -123,14 +123,17 @@ async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callabl
 def _report_unused_token(options: Options, env: Env, log: Log) -> None:
     """Log that a join token has no effect.
 
-    Containers receive the token on every start, so only a mismatch is a warning.
+    Containers receive the token on every start, so only a proven mismatch is a warning.
     """
     if options.enrolled is None or options.enrolled.unused_token is None:
         return
     if mismatch := _token_mismatch(options.enrolled.unused_token, env.files, options.data_dir):
         log.warn(f"The join token is ignored: {mismatch}")
     else:
-        log.info("The join token is ignored: this machine is already enrolled")
+        log.info(
+            "The join token is ignored: this machine is already enrolled. A token for another cluster is used only "
+            "with an empty data directory"
+        )
 
 
 def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
@@ -147,9 +150,11 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
         *certificates.ca_fingerprints(trust.succession),
         *map(certificates.ca_fingerprint, trust.authorities),
     ]
-    if token.authority not in fingerprints:
+    # A token names the CA that was current when it was created. Only servers store the earlier CAs, and not all of them.
+    knows_every_ca = 0 < len(trust.succession) < certificates.CA_SUCCESSION_MAX
+    if knows_every_ca and token.authority not in fingerprints:
         return (
-            "the token is for another cluster or predates a restore, so this machine stays in its own cluster. To move "
+            "the token is for another cluster, so this machine stays in its own cluster. To move "
             f"the machine, stop the agent and empty {data_dir}"
         )
     if token.role != identity.grant.role:

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.wire.join_token import JoinToken
-from tests.sim.enrollment_support import simulate
+from tests.sim.enrollment_support import rotate, simulate
 
 COPIED_FILES = ("node-id", "enrollment.json", "enrollment.key", "serf/local.snapshot", "serf/servers.json")
 
@@ -45,16 +45,19 @@ def test_clone_does_not_change_catalog(is_stopped_early):
 def test_enrolled_agent_logs_why_join_token_is_ignored():
     async def scenario(site):
         await site.found()
+        server = await site.join(await site.token("server"))
         client = await site.join(await site.token())
-        foreign = JoinToken("client", "ab" * 32, bytes(24)).text()
-        for token, level, cause in (
-            (client.join_token, "INFO", "already enrolled"),
-            (foreign, "WARN", "another cluster"),
+        await rotate(site, "ca")  # the client no longer knows the CA that its token names
+        foreign = JoinToken("server", "ab" * 32, bytes(24)).text()
+        for node, token, level, cause in (
+            (client, client.join_token, "INFO", "already enrolled"),
+            (server, server.join_token, "INFO", "already enrolled"),
+            (server, foreign, "WARN", "is for another cluster"),
         ):
-            await client.stop()
-            client.join_token, log_start = token, len(site.log)
-            client.start()
-            await site.serving(client)
+            await node.stop()
+            node.join_token, log_start = token, len(site.log)
+            node.start()
+            await site.serving(node)
             (line,) = [line for line in site.log[log_start:] if "The join token is ignored" in line]
             assert level in line and cause in line
 
