@@ -12,21 +12,18 @@ from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
 from pyconsul_agent.cli.listings import hidden_results_reason
 from pyconsul_agent.error_codes import ErrorCode, has_code
+from pyconsul_agent.ops.monitoring.kinds import MISSING, kind_named
+from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.wire.go.gotypes import quote
 
 Document = dict[str, Any]
 Row = Mapping[str, Any]
 
-CRITICAL = "critical"
-WARNING = "warning"
 MAINTENANCE = "maintenance"
 STATUS_ORDER = (CRITICAL, WARNING, MAINTENANCE)
 START_TIME_LOOKUPS_MAX = 50
 """The maximum number of failing nodes whose start time is looked up. Each costs one read of the journal."""
 CHANGES_READ_MAX = 200
-ABSENCE_KINDS = ("server-missing", "client-not-returned")
-SIGNS_OF_ABSENCE = ("server-silent", "agent-failed")
-"""The finding kinds that add nothing to one of the `ABSENCE_KINDS` for the same machine."""
 
 
 def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API]]) -> Document:
@@ -91,7 +88,7 @@ def _excuse_maintenance(findings: Sequence[Row], problems: Sequence[Row]) -> lis
     away = {row["Name"] for row in problems if (row["Kind"], row["Severity"]) == ("node", MAINTENANCE)}
     rows: list[Row] = []
     for finding in findings:
-        is_excused = finding["Node"] in away and finding["Kind"] in (*ABSENCE_KINDS, *SIGNS_OF_ABSENCE)
+        is_excused = finding["Node"] in away and kind_named(finding["Kind"]).absence
         rows.append({**finding, "Severity": WARNING} if is_excused and finding["Severity"] == CRITICAL else finding)
     return rows
 
@@ -130,7 +127,7 @@ def merge_absences(
     The remaining finding is critical if it replaces an entry that makes the command fail. `problems_count` says
     whether problems can do that. A problem that names services or maintenance is kept.
     """
-    absences = {row["Node"]: row for row in findings if row["Kind"] in ABSENCE_KINDS and row["Node"]}
+    absences = {row["Node"]: row for row in findings if kind_named(row["Kind"]).absence == MISSING and row["Node"]}
     critical_nodes = set()
     kept_problems = []
     for problem in problems:
@@ -143,7 +140,7 @@ def merge_absences(
     listed_nodes = set()
     for finding in findings:  # the most severe come first
         node = finding["Node"]
-        if node not in absences or finding["Kind"] not in (*ABSENCE_KINDS, *SIGNS_OF_ABSENCE):
+        if node not in absences or not kind_named(finding["Kind"]).absence:
             kept_findings.append(finding)
         elif node not in listed_nodes:
             listed_nodes.add(node)

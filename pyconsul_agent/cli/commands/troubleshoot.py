@@ -40,9 +40,10 @@ from pyconsul_agent.cli.overview import (
 from pyconsul_agent.cli.recovery_token import DATA_DIR_FLAG, candidate_clients
 from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.hostport import split
+from pyconsul_agent.ops.monitoring.kinds import kind_named
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, UNKNOWN, WARNING
+from pyconsul_agent.structs.diagnosis import CRITICAL, ERROR_CLASS_PATTERN, WARNING
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
@@ -56,11 +57,6 @@ PAUSE_S = 0.25
 SETTLE_WAIT_S = 6.0
 PROMOTION_WAIT_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
-JOINING_KINDS = ("no-failure-tolerance", "server-missing")
-"""The finding kinds that a cluster has while its servers join."""
-TRANSIENT_KINDS = ("agent-silent", "not-observed")
-RPC_BLOCKING_KINDS = ("certificate-refused", "servers-unreachable")
-"""The finding kinds which indicate that the agent would block each further request for several seconds."""
 UDP_SCHEME = "udp://"
 OTHER_AGENT_ADVICE = (
     "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
@@ -88,8 +84,6 @@ class AgentObservations(Record):
     health: str
     """The status of this node's serfHealth check, or "" if there is no such check."""
     join_error: str = ""
-    name_taken_by: str = ""
-    """The address of another node that has the same name as this node."""
     dialled: Mapping[str, str | None] = field(default_factory=dict)
     """The problem with each configured join address, or None if it accepts connections."""
     dns: str = ""
@@ -131,7 +125,10 @@ def find_faults(observations: AgentObservations) -> list[str]:
     if not alive_peers and not (observations.is_server and observations.leader):
         faults += _isolation_reasons(observations)
     if not observations.leader:
-        faults += _duplicate_nodes(observations, is_alone=not alive_peers)
+        # A duplicate ID keeps a server out of Raft even though gossip shows other members.
+        if alive_peers and find_code(observations.join_error, ErrorCode.NODE_ID_CONFLICT):
+            join_error = _flatten_multi_error(observations.join_error)
+            faults.append(f"was one data directory copied from another? {join_error}")
         if observations.is_server:
             fallback_reason = "the servers report no reason"
         else:
@@ -209,18 +206,6 @@ def _isolation_reasons(observations: AgentObservations) -> list[str]:
     return faults
 
 
-def _duplicate_nodes(observations: AgentObservations, *, is_alone: bool) -> list[str]:
-    """Report a duplicate node name or ID, which keeps a server out of Raft even though gossip shows other members."""
-    faults = []
-    if observations.name_taken_by:
-        faults.append(
-            f"the node at {observations.name_taken_by} is also named {observations.name}: rename one of them with -node"
-        )
-    if not is_alone and find_code(observations.join_error, ErrorCode.NODE_ID_CONFLICT):
-        faults.append(f"was one data directory copied from another? {_flatten_multi_error(observations.join_error)}")
-    return faults
-
-
 def _flatten_multi_error(error: str) -> str:
     """Flatten a Go multi-error into one line without its heading."""
     heading, *items = error.strip().split("\n\t* ")
@@ -242,10 +227,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     members = {member["Name"]: member["Status"] for member in member_rows}
     diagnosis = _read_or_none(api, command_calls.diagnosis()) or {}
     alive_members = [member for member in member_rows if member["Status"] == ALIVE and "Release" in diagnosis]
-    is_cut_off = any(
-        finding["Kind"] in RPC_BLOCKING_KINDS and finding["Node"] == name for finding in diagnosis.get("Findings") or ()
-    )
-    leader, rate_limit_error = ("", None) if is_cut_off else _leader(api)
+    leader, rate_limit_error = ("", None) if _is_cut_off(name, diagnosis) else _leader(api)
     rows, catalog_error = _fetch_nodes(api) if leader else ([], None)
     is_refused = catalog_error is not None and catalog_error.status == 403
     checks = (_read_or_none(api, call(Health.node_checks, name)) or []) if leader and not catalog_error else []
@@ -268,7 +250,6 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         catalog={row["Node"]: row["ID"] for row in rows},
         health=next((check["Status"] for check in checks if check["CheckID"] == "serfHealth"), ""),
         join_error=agent_info["Stats"]["agent"].get("join_error", ""),
-        name_taken_by=agent_info["Stats"]["agent"].get("name_taken_by", ""),
         dialled={address: dial(address, port) for address in join},
         dns=next(
             (url[len(UDP_SCHEME) :] for url in debug_config.get("DNSAddrs") or [] if url.startswith(UDP_SCHEME)), ""
@@ -284,6 +265,14 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in alive_members},
         live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in alive_members),
     )
+
+
+def _is_cut_off(name: str, diagnosis: Row) -> bool:
+    """Return whether the agent cannot reach a leader, and would block each further request for several seconds."""
+    if diagnosis.get("Role") == "Leader":
+        return False
+    own_findings = (finding for finding in diagnosis.get("Findings") or () if finding["Node"] == name)
+    return any(finding["Severity"] == CRITICAL and kind_named(finding["Kind"]).is_cut_off for finding in own_findings)
 
 
 def _leader(api: API) -> tuple[str, str | None]:
@@ -396,10 +385,14 @@ def _findings_of(observations: AgentObservations) -> Sequence[Mapping[str, str]]
     if observations.findings is not None:
         return observations.findings
     summary = "The agent does not report findings, so certificates, tokens, clocks and disks were not checked."
-    unknown_finding = _make_finding(
-        "agent-unobserved", UNKNOWN, observations.name, summary, "Check the agent's log, or upgrade it to this release."
-    )
-    return [unknown_finding, *(_make_finding("divergence", WARNING, "", line) for line in observations.divergence)]
+    divergence = [_declared_finding("divergence", "", line) for line in observations.divergence]
+    return [_declared_finding("agent-unobserved", observations.name, summary), *divergence]
+
+
+def _declared_finding(kind: str, node: str, summary: str) -> dict[str, str]:
+    """Return a finding with the severity and the advice that the table of kinds declares."""
+    row = kind_named(kind)
+    return _make_finding(kind, row.severity, node, summary, row.action)
 
 
 def _make_finding(kind: str, severity: str, node: str, summary: str, action: str = "") -> dict[str, str]:
@@ -454,10 +447,10 @@ def _print_json(context: Context, outcome: Outcome) -> int:
 
 def _settling_time_s(outcome: Outcome) -> float:
     """Return how long an outcome's findings may take to clear by themselves."""
-    kinds = {finding["Kind"] for finding in outcome.findings}
-    if kinds.intersection(JOINING_KINDS) and outcome.seen and outcome.seen.live_servers >= 3:
+    kinds = [kind_named(finding["Kind"]) for finding in outcome.findings]
+    if any(kind.ends_with_promotion for kind in kinds) and outcome.seen and outcome.seen.live_servers >= 3:
         return PROMOTION_WAIT_S
-    return SETTLE_WAIT_S if kinds.intersection(TRANSIENT_KINDS) else 0.0
+    return SETTLE_WAIT_S if any(kind.is_awaited for kind in kinds) else 0.0
 
 
 def _wait_until_healthy(make_clients: Callable[[], Iterable[API]], wait_s: float) -> Outcome:

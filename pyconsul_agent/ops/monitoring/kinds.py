@@ -13,6 +13,9 @@ from pyconsul_agent.structs.notifications import CLUSTER, FINDING, NODE, SERVICE
 
 NETWORK = "network"
 """The topic of the findings that one network fault causes on both sides, so that their node may be healthy."""
+MISSING = "missing"
+SILENT = "silent"
+"""The values of `Kind.absence`. That a machine is missing says all; that it is silent adds nothing to that."""
 HOLD_S = 4.0
 RENEWAL_HOLD_S = 15.0
 """How long a renewal must fail to be reported: longer than an election or a server restart."""
@@ -56,11 +59,17 @@ class Kind(Record, kw_only=True):
     """Whether stopping the server would discard its data."""
     is_transient: bool = False
     """Whether it appears briefly at every startup or election."""
+    is_awaited: bool = False
+    """Whether it appears just after another agent's start, so that `troubleshoot -wait` gives it time to clear."""
+    ends_with_promotion: bool = False
+    """Whether a cluster has it until its new servers have become voters."""
+    absence: str = ""
+    """`MISSING` or `SILENT` for a finding that says that its machine is away, which maintenance excuses."""
     is_cut_off: bool = False
     """Whether it means that the agent cannot reach a leader."""
 
 
-_SIGNS_OF_ABSENCE = (
+_NODE_OUTAGES = (
     "agent-failed",
     "client-not-returned",
     "no-leader",
@@ -370,10 +379,11 @@ KINDS: Mapping[str, Kind] = {
         "machine is permanently gone, run `cluster retire` for it (this needs a leader). A server "
         "that has lost its disk must enroll again.",
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_SERVER_OUTAGE_EFFECTS,
         hides_findings=True,
         replaces=("agent-silent", "link-broken"),
+        absence=SILENT,
     ),
     "server-missing": Kind(
         severity=CRITICAL,
@@ -387,9 +397,11 @@ KINDS: Mapping[str, Kind] = {
         "servers one at a time, and wait for each to rejoin. If the machine is permanently gone, run "
         "`cluster retire` for it (this needs a leader).",
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_SERVER_OUTAGE_EFFECTS,
         hides_findings=True,
+        absence=MISSING,
+        ends_with_promotion=True,
     ),
     "link-broken": Kind(
         severity=WARNING,
@@ -662,9 +674,10 @@ KINDS: Mapping[str, Kind] = {
         public="Some clients have not rejoined since a restore or recovery. Run `troubleshoot` on the "
         "reporting server to list them.",
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_NETWORK_FAULTS,
         hides_findings=True,
+        absence=MISSING,
     ),
     "trial": Kind(
         severity=WARNING,
@@ -677,6 +690,7 @@ KINDS: Mapping[str, Kind] = {
         "other. A cluster that is meant to have one server does not get this finding",
         action="Do not restart a healthy server until at least three voters are healthy.",
         hold_s=HOLD_S,
+        ends_with_promotion=True,
     ),
     "divergence": Kind(
         severity=WARNING,
@@ -760,9 +774,10 @@ KINDS: Mapping[str, Kind] = {
         enrolled_action="Start that agent. If the machine is permanently gone, run `cluster retire` for it (this "
         "needs a leader).",
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_NETWORK_FAULTS,
         hides_findings=True,
+        absence=SILENT,
     ),
     "agent-silent": Kind(
         severity=UNKNOWN,
@@ -771,6 +786,7 @@ KINDS: Mapping[str, Kind] = {
         action="Run `troubleshoot` on that machine, and check that port 8301 is open for UDP.",
         topic=NETWORK,
         hides_findings=True,
+        is_awaited=True,
     ),
     "agent-unobserved": Kind(
         severity=UNKNOWN,
@@ -790,6 +806,7 @@ KINDS: Mapping[str, Kind] = {
         action="Try again in a few seconds. If the finding persists, read the agent's log.",
         hides_findings=True,
         is_transient=True,
+        is_awaited=True,
     ),
     "node-failed": Kind(
         severity=CRITICAL,
@@ -798,7 +815,7 @@ KINDS: Mapping[str, Kind] = {
         enrolled_action=_START_OR_RETIRE_ADVICE,
         is_finding=False,
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_NETWORK_FAULTS,
         hides_findings=True,
     ),
@@ -809,7 +826,7 @@ KINDS: Mapping[str, Kind] = {
         "already running, run `pyconsul troubleshoot` on its machine.",
         is_finding=False,
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_NETWORK_FAULTS,
         hides_findings=True,
     ),
@@ -820,7 +837,7 @@ KINDS: Mapping[str, Kind] = {
         enrolled_action=_START_OR_RETIRE_ADVICE,
         is_finding=False,
         topic=NODE,
-        covers=_SIGNS_OF_ABSENCE,
+        covers=_NODE_OUTAGES,
         explains=_NETWORK_FAULTS,
         hides_findings=True,
     ),

@@ -54,7 +54,6 @@ ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason
         ),
         ({"catalog": {}}, ["whether ACLs are enabled on the servers"]),
         ({"leader": ""}, ["no leader: run this command on a server"]),
-        ({"leader": "", "name_taken_by": "10.0.0.9:8301"}, ["the node at 10.0.0.9:8301 is also named a", "no leader"]),
         (
             {"leader": "", "join_error": "1 error occurred:\n\t* Member 'b' has conflicting node ID '1' with this\n\n"},
             [r"copied from another\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],

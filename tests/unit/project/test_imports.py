@@ -120,6 +120,7 @@ ALLOWED: dict[str, set[str]] = {
     "pytest_plugin": {"sync", "embed", "env", "version"},
     "cli": {
         "ops.cluster.recovery.sealed_ca",
+        "ops.monitoring.kinds",
         "api",
         "env",
         "config",
