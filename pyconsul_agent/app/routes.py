@@ -68,7 +68,7 @@ def routes(
     """Return all routes. `agent_endpoints` holds the agent's own endpoints, whose responses change on reload."""
     defaults = http_defaults(options, tokens, lambda: servers_among(delegate.lan_members()))
     route_groups: Sequence[RouteGroup] = (
-        Status(delegate, defaults, findings),
+        Status(delegate, defaults, findings, tokens),
         KV(delegate, defaults, value_bytes_max=options.limits.kv_max_value_size),
         Changes(delegate, defaults),
         Sessions(delegate, defaults),

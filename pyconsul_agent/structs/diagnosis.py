@@ -5,7 +5,10 @@ This endpoint is a pyconsul extension.
 
 from __future__ import annotations
 
+from collections.abc import Callable, Set
+
 from pyconsul_agent import patterns
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")
@@ -15,6 +18,20 @@ Critical means that something is broken, warning that it will break, and unknown
 """
 ERROR_CLASS_PATTERN = patterns.pattern(r"(?<=\()(?:DialRefused|NetTimeout|ConnectionLost|\w+Error): ")
 """Matches the error class that precedes a dial failure in a `Reason`, which is meant for the log."""
+
+SERVICE_NAMES = "services"
+NODE_NAMES = "nodes"
+PEER_NAMES = "peers"
+ACCESSOR_IDS = "accessor IDs"
+
+
+class Reader(Record, kw_only=True):
+    """The names that the caller of a diagnosis may see."""
+
+    reads_all: Set[str]
+    """The sorts of names, such as `SERVICE_NAMES`, of which it may read every one."""
+    reads_node: Callable[[str], bool]
+    reads_keys_under: Callable[[str], bool]
 
 
 class Finding(GoStruct):

@@ -140,12 +140,19 @@ class TakeoverStatus(Record, kw_only=True):
     """The machines that have newer secrets than this leader."""
 
 
+class UsageDescription(Record):
+    """A sentence that names the largest data, and the key prefixes in it. Each is followed by its size in brackets."""
+
+    text: str = ""
+    key_prefixes: tuple[str, ...] = ()
+
+
 class QuotaStatus(Record, kw_only=True):
-    """The leader's view of a storage quota that is exceeded or almost used up. `usage` names the largest data."""
+    """The leader's view of a storage quota that is exceeded or almost used up."""
 
     is_exceeded: bool
     cause: str
-    usage: str
+    usage: UsageDescription
 
 
 class ServerObservations(Record, kw_only=True):

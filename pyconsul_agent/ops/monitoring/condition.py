@@ -31,6 +31,8 @@ class Condition(Record):
     details: tuple[str, ...] = ()
     named_nodes: tuple[str, ...] = ()
     """The other nodes in `details`, which a reader needs permission for."""
+    key_prefixes: tuple[str, ...] = ()
+    """The key prefixes in `summary`, which a reader needs permission for."""
     services: tuple[str, ...] = ()
     """The services that it affects."""
     output: str = ""

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent.record import Record
-from pyconsul_agent.structs.diagnosis import CRITICAL, UNKNOWN, WARNING
+from pyconsul_agent.structs.diagnosis import CRITICAL, NODE_NAMES, PEER_NAMES, SERVICE_NAMES, UNKNOWN, WARNING
 from pyconsul_agent.structs.notifications import CLUSTER, FINDING, NODE, SERVICE
 
 NETWORK = "network"
@@ -51,6 +51,8 @@ class Kind(Record, kw_only=True):
     """How long a finding must last to be shown, since it can occur briefly in a healthy cluster."""
     public: str = ""
     """Sent to other agents in place of a summary that names services, checks or nodes outside the pool."""
+    mentions: tuple[str, ...] = ()
+    """The sorts of names that its summary can contain. A token that may not read all of them gets `public`."""
     adds_up: bool = True
     """Whether repeated short occurrences count as one long one."""
     hides_findings: bool = False
@@ -157,13 +159,13 @@ KINDS: Mapping[str, Kind] = {
         when="a quorum of servers will soon reach the [storage quota](../guides/storage.md#the-quota)",
         action=_FREE_SPACE_ADVICE,
         hold_s=HOLD_S,
-        public="The servers will soon refuse new data. Run `troubleshoot` on the leader.",
+        public="The servers will soon refuse new data. Run `status` on the leader to see the largest data.",
     ),
     "quota-exceeded": Kind(
         severity=CRITICAL,
         when="the leader is refusing writes that add data",
         action=_FREE_SPACE_ADVICE,
-        public="The servers are refusing new data. Run `troubleshoot` on the leader.",
+        public="The servers are refusing new data. Run `status` on the leader to see the largest data.",
         worsens=("quota-low",),
     ),
     "disk-stalled": Kind(
@@ -504,6 +506,7 @@ KINDS: Mapping[str, Kind] = {
         hold_s=HOLD_S,
         public="The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
         worsens=("token-too-weak",),
+        mentions=(SERVICE_NAMES,),
     ),
     "connect-ca-missing": Kind(
         severity=CRITICAL,
@@ -612,6 +615,7 @@ KINDS: Mapping[str, Kind] = {
         "access, that access is denied",
         action="Upgrade the server if a later release wrote the row. Otherwise, restore a backup.",
         public="The server cannot read part of the stored state. Run `troubleshoot` on its machine for details.",
+        mentions=(SERVICE_NAMES, NODE_NAMES),
     ),
     "notifications-failing": Kind(
         severity=WARNING,
@@ -636,12 +640,15 @@ KINDS: Mapping[str, Kind] = {
         hold_s=HOLD_S,
         public="A cluster peering is failing, so imported or exported services may be outdated. Run "
         "`troubleshoot` on the leader to see which one and why.",
+        mentions=(SERVICE_NAMES, PEER_NAMES),
     ),
     "peering-terminated": Kind(
         severity=WARNING,
         when="a peer cluster has deleted the peering, but this cluster has not",
         action="Remove the peering with `peering delete`. To peer again, generate a new token.",
         worsens=("peering-failing",),
+        public="A peer has deleted its peering. Run `peering list` to see which one.",
+        mentions=(PEER_NAMES,),
     ),
     "peering-port-closed": Kind(
         severity=WARNING,
@@ -657,6 +664,7 @@ KINDS: Mapping[str, Kind] = {
         hold_s=HOLD_S,
         public="An export, upstream or prepared query refers to a peer that does not exist. Run "
         "`troubleshoot` on the leader to see which one.",
+        mentions=(SERVICE_NAMES, PEER_NAMES),
     ),
     "data-set-aside": Kind(
         severity=WARNING,
@@ -698,6 +706,7 @@ KINDS: Mapping[str, Kind] = {
         action='See "Mixed servers" on the "Differences from Consul" page of the manual. Do that before you '
         "restart a server: a restart can discard this finding even though the data still differs.",
         public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
+        mentions=(SERVICE_NAMES, NODE_NAMES),
     ),
     "check-unattended": Kind(
         severity=WARNING,
@@ -720,6 +729,7 @@ KINDS: Mapping[str, Kind] = {
         public="A proxy is not receiving any configuration. Run `troubleshoot` on its machine to see which "
         "proxy and why.",
         worsens=("proxy-config-incomplete", "proxy-config-rejected"),
+        mentions=(SERVICE_NAMES,),
     ),
     "proxy-config-rejected": Kind(
         severity=WARNING,
@@ -728,6 +738,7 @@ KINDS: Mapping[str, Kind] = {
         "retries every 30 s.",
         public="An Envoy proxy is rejecting part of its configuration. Run `troubleshoot` on its machine to "
         "see the error.",
+        mentions=(SERVICE_NAMES,),
     ),
     "proxy-config-incomplete": Kind(
         severity=WARNING,
@@ -736,6 +747,7 @@ KINDS: Mapping[str, Kind] = {
         "service",
         action="Fix or remove the setting. The Envoy page of the manual lists the limitations.",
         public="Part of a proxy's configuration is not applied. Run `troubleshoot` on its machine for details.",
+        mentions=(SERVICE_NAMES,),
     ),
     "ca-expiring": Kind(
         severity=WARNING,

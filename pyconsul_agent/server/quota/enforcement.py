@@ -32,7 +32,7 @@ from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, M
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.state.store import Store
-from pyconsul_agent.structs.observations import QuotaStatus
+from pyconsul_agent.structs.observations import QuotaStatus, UsageDescription
 from pyconsul_agent.structs.operator import Headroom
 from pyconsul_agent.structs.requests import SessionRequest
 
@@ -103,7 +103,7 @@ class Quota:
         self._lock_reserve = LockReserve()
         self._session_reserve = SessionReserve()
         self._usage = Usage()
-        self._usage_description = ""
+        self._usage_description = UsageDescription()
 
     def with_quota_check(self, endpoint: Endpoint) -> Endpoint:
         """Return the endpoint with the quota check before it, if it can add rows."""

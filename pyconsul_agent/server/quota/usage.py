@@ -8,6 +8,7 @@ from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.server.quota.growth import SMALL_TABLE_ROWS
 from pyconsul_agent.state.row_sizes import key_size
 from pyconsul_agent.state.schema import Tables
+from pyconsul_agent.structs.observations import UsageDescription
 from pyconsul_agent.structs.slices import SLICE_ROWS, Steps
 
 PREFIX_SEGMENTS = 2
@@ -38,16 +39,17 @@ class Usage:
         if actor:
             self._last_writers.put((True, prefix_of(target)) if isinstance(target, bytes) else (False, target), actor)
 
-    def describe(self, tables: Tables) -> Steps[str]:
+    def describe(self, tables: Tables) -> Steps[UsageDescription]:
         """Return a sentence that names the largest prefixes and the large tables, with their writers."""
         sizes: Counter[str] = Counter()
         for count, entry in enumerate(list(tables.kvs.rows.values()), 1):
             sizes[prefix_of(entry.key)] += key_size(entry)
             if count % SLICE_ROWS == 0:
                 yield
+        largest = sizes.most_common(LISTED_PREFIXES_MAX)
         parts = [
             f"{prefix or 'top-level keys'} ({size_text(size)}{self._describe_writer(True, prefix)})"
-            for prefix, size in sizes.most_common(LISTED_PREFIXES_MAX)
+            for prefix, size in largest
         ]
         parts += [
             f"{table.name} ({len(table):,} rows, {size_text(table.size_bytes)}"
@@ -55,7 +57,10 @@ class Usage:
             for table in (tables.nodes, tables.services, tables.checks, tables.sessions, tables.acl_tokens)
             if len(table) >= SMALL_TABLE_ROWS or table.size_bytes >= 2**20
         ]
-        return f"The largest data: {', '.join(parts)}." if parts else "The cluster stores little data."
+        if not parts:
+            return UsageDescription("The cluster stores little data.")
+        key_prefixes = tuple(prefix for prefix, _ in largest if prefix)
+        return UsageDescription(f"The largest data: {', '.join(parts)}.", key_prefixes)
 
     def _describe_writer(self, is_key: bool, name: str) -> str:
         actor = self._last_writers.get((is_key, name))

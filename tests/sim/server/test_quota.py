@@ -271,7 +271,7 @@ def test_server_makes_room_before_and_after_it_restores_a_snapshot(monkeypatch):
     simulate(scenario)
 
 
-def test_early_quota_finding_names_largest_prefix_and_writer():
+def test_early_quota_finding_names_largest_prefix_and_writer_to_those_who_may_read_them():
     async def scenario(site):
         api = await site.server(limits={"state_max_bytes": 1_200_000})
         token = await api.token(rule("key_prefix", "", "write"))
@@ -282,6 +282,11 @@ def test_early_quota_finding_names_largest_prefix_and_writer():
         await asyncio.sleep(20)
         summary = (await findings_by_kind(api))["quota-low"]["Summary"]
         assert f"The largest data: jobs/results/ (1.0 MiB, last written by {accessor}), web/" in summary
+
+        reader = await api.token(rule("agent_prefix", "", "read") + rule("key_prefix", "web/", "read"))
+        findings = (await api.ok("GET /v1/status/diagnosis", token=reader))["Findings"]
+        (summary,) = (finding["Summary"] for finding in findings if finding["Kind"] == "quota-low")
+        assert "The largest data: (hidden) (1.0 MiB, last written by (hidden)), web/" in summary
 
     simulate(scenario)
 

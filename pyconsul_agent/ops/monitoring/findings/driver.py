@@ -34,7 +34,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.reports import ReceivedReport
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ROLE_SERVER
-from pyconsul_agent.structs.diagnosis import Finding
+from pyconsul_agent.structs.diagnosis import Finding, Reader
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.observations import (
@@ -183,8 +183,8 @@ class Findings:
                 # In a large cluster, the clients must not all call a new leader at once.
                 await sleep(self._env.random.random() * QUICK_INTERVAL_S * (self._interval_scale - 1))
 
-    async def current(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
-        """Return fresh findings for all members, filtered to the nodes that `may_read` accepts."""
+    async def current(self, reader: Reader) -> tuple[Finding, ...]:
+        """Return fresh findings for all members, as far as `reader` may see them."""
         clock = self._env.clock.monotonic
         if clock() >= self._retry_due_at and self._sync.refusals():  # the operator may have just fixed the problem
             self._retry_due_at = clock() + RECHECK_S
@@ -194,7 +194,7 @@ class Findings:
             if clock() >= self._reused_until:
                 await self._poll(is_requested=True)
                 self._reused_until = clock() + RESULT_REUSE_S * self._interval_scale
-        return self._tracker.visible(may_read)
+        return self._tracker.visible(reader)
 
     def note_node_write(self, secret: str, is_allowed: bool) -> None:
         """Record whether the servers accepted or denied a write of this node with `secret`."""

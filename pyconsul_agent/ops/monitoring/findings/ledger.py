@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.ops.monitoring.findings.redaction import readable_summary
 from pyconsul_agent.ops.monitoring.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding
+from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding, Reader
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.observations import Observations, Report, ReportedFault
 from pyconsul_agent.wire.go.gotime import format_time
@@ -30,6 +31,8 @@ class FindingTracker:
         self._own_faults_since: dict[str, float] = {}
         self._shown_since: dict[str, float] = {}
         self._observations = Observations(node="")
+        self._unabridged: Sequence[Condition] = ()
+        """The conditions before their summaries are shortened, which could cut through a name that must be hidden."""
         self.conditions: tuple[Condition, ...] = ()
         self.findings: tuple[Finding, ...] = ()
         self.reported_faults: tuple[ReportedFault, ...] = ()
@@ -50,6 +53,7 @@ class FindingTracker:
         if _is_isolated(observations):
             # Every server looks silent to an agent that is cut off, so that comes last among the critical findings.
             all_faults.sort(key=lambda fault: (SEVERITIES.index(fault.severity), fault.kind == "server-silent"))
+        self._unabridged = all_faults
         self.conditions = tuple(_presentable(fault, observations, now - start_times[fault.key]) for fault in all_faults)
         self.findings = tuple(_to_finding(condition, observations) for condition in self.conditions)
 
@@ -63,14 +67,17 @@ class FindingTracker:
         """Whether this agent reports to other agents that it cannot reach a leader."""
         return any(KINDS[fault.kind].is_cut_off and fault.severity == CRITICAL for fault in self.reported_faults)
 
-    def visible(self, may_read: Callable[[str], bool]) -> tuple[Finding, ...]:
-        """Return the findings for a caller who may read this agent and the nodes that `may_read` accepts.
+    def visible(self, reader: Reader) -> tuple[Finding, ...]:
+        """Return the findings for a caller who may read this agent, without the names that it may not read.
 
-        If anything is hidden, a finding of unknown severity says so.
+        If a node is hidden, a finding of unknown severity says so.
         """
         observations = self._observations
+        may_read = reader.reads_node
         visible_findings = tuple(
-            finding for finding in self.findings if finding.node in ("", observations.node) or may_read(finding.node)
+            replace(finding, summary=_printable_line(readable_summary(condition, reader)))
+            for finding, condition in zip(self.findings, self._unabridged, strict=True)
+            if finding.node in ("", observations.node) or may_read(finding.node)
         )
         if len(visible_findings) == len(self.findings) and all(may_read(peer.name) for peer in observations.peers):
             return visible_findings

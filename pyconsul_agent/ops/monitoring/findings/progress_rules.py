@@ -106,9 +106,11 @@ def quota_faults(observations: Observations) -> Iterator[Condition]:
     if (status := observations.server.quota) is None:
         return
     if status.is_exceeded:
-        yield Condition("quota-exceeded", "", f"New data is refused: {status.cause}. {status.usage}".strip())
+        kind, effect = "quota-exceeded", "New data is refused"
     else:
-        yield Condition("quota-low", "", f"New data will soon be refused: {status.cause}. {status.usage}".strip())
+        kind, effect = "quota-low", "New data will soon be refused"
+    summary = f"{effect}: {status.cause}. {status.usage.text}".strip()
+    yield Condition(kind, "", summary, key_prefixes=status.usage.key_prefixes)
 
 
 def disk_write_faults(observations: Observations) -> Iterator[Condition]:
