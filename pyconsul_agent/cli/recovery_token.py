@@ -49,6 +49,15 @@ def local_admin_token_file(api: API) -> Path | None:
     return next((path for path in paths if os.access(path, os.R_OK)), None)
 
 
+def is_admin_token_pending(context: Context) -> bool:
+    """Return whether the command relies on the admin.token of an enrolled server that has not written it yet."""
+    for data_dir in _data_dirs(context, context.api()):
+        is_enrolled_server = all(os.path.exists(Path(data_dir, name)) for name in ("enrollment.json", "raft"))
+        if is_enrolled_server and not os.path.exists(Path(data_dir, "admin.token")):
+            return True
+    return False
+
+
 def recovery_clients(context: Context) -> list[API]:
     """Return a client for each recovery.token that the command may use. Raises SetupError."""
     *clients, _client_without_file = candidate_clients(context, [])
@@ -62,15 +71,7 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
     """
     api = context.api()
     flag_dir = context.text("data-dir")
-    has_token_flag = bool(context.text("token") or context.text("token-file"))
-    default_dirs = DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
-    if has_token_flag:
-        data_dirs: Sequence[str] = ()
-    elif flag_dir:
-        data_dirs = (flag_dir,)
-    else:
-        data_dirs = default_dirs
-    for data_dir in data_dirs:
+    for data_dir in _data_dirs(context, api):
         path = Path(data_dir, name)
         try:
             secret = path.read_text("ascii", "replace").strip()
@@ -80,6 +81,15 @@ def candidate_clients(context: Context, problems: list[str], name: str = FILE_NA
         else:
             yield api.with_token(secret)
     yield api
+
+
+def _data_dirs(context: Context, api: API) -> Sequence[str]:
+    """Return the data directories whose token files the command may use."""
+    if context.text("token") or context.text("token-file"):
+        return ()
+    if flag_dir := context.text("data-dir"):
+        return (flag_dir,)
+    return DEFAULT_DATA_DIRS if not api.connection.token and _is_local_agent(api) else ()
 
 
 def _is_local_agent(api: API) -> bool:

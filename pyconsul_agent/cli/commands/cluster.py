@@ -14,7 +14,7 @@ from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, decode_body
-from pyconsul_agent.cli.recovery_token import DEFAULT_DATA_DIRS, candidate_clients
+from pyconsul_agent.cli.recovery_token import DEFAULT_DATA_DIRS, candidate_clients, is_admin_token_pending
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, find_code, has_code
 from pyconsul_agent.errors import DecodeError
@@ -175,6 +175,9 @@ def _new_token(context: Context, body: Mapping[str, object]) -> Any:
     deadline = time.monotonic() + START_TIMEOUT_S
     refusals = 0
     while True:
+        # Without the file, the request would carry no token, and the server would log its denial as a warning.
+        while is_admin_token_pending(context) and time.monotonic() < deadline:
+            time.sleep(POLL_S)
         try:
             return enrollment_request(context, "POST", "tokens", body)
         except APIError as error:

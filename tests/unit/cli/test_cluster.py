@@ -52,6 +52,15 @@ def make_progress(generation, stage, current, exposed_tokens=None):
     return {"Generation": generation, "Stage": stage, "Machines": machines, "ExposedTokens": exposed_tokens}
 
 
+def test_token_command_sends_nothing_until_a_new_server_has_written_its_admin_token(run, tmp_path, monkeypatch):
+    (tmp_path / "admin.token").unlink()
+    (tmp_path / "enrollment.json").touch()
+    (tmp_path / "raft").mkdir()
+    monkeypatch.setattr(cluster.time, "sleep", lambda _: (tmp_path / "admin.token").write_text("secret\n"))
+    code, _, _, requests = run("token", [], {"Token": "PYC1-x"})
+    assert (code, [token for token, *_ in requests]) == (0, ["secret"])
+
+
 def test_stdout_contains_only_new_token(run):
     expected_requests = [("secret", "POST", {"Subject": "server", "TTL": 3600, "Uses": 2})]
     assert run("token", ["-server", "-ttl=1h", "-uses=2"], {"Token": "PYC1-x"}) == (
