@@ -104,6 +104,13 @@ class Context:
     """A callable that returns the text to print after an error about the named flag."""
     contact: LastRequestState = field(default_factory=LastRequestState)
 
+    @property
+    def is_in_container(self) -> bool:
+        """Whether the command runs in pyconsul's image, which has neither systemd nor sudo."""
+        from pyconsul_agent.env import address_file
+
+        return address_file.ENV_VAR in self.environ
+
     def print_line(self, text: str = "") -> None:
         """Print a line to stdout."""
         self.out.write(f"{text}\n")

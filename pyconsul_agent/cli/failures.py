@@ -11,6 +11,10 @@ NO_AGENT_ADVICE = (
     "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
     "To start one for development, run `pyconsul agent -dev`. For an installed one, see `systemctl status pyconsul`."
 )
+NO_AGENT_IN_CONTAINER_ADVICE = (
+    "No agent is reachable at that address. Run the command in the agent's container with `docker exec`, or pass "
+    "-http-addr or set CONSUL_HTTP_ADDR.\nIf this is the agent's container, see `docker logs` for why it is not ready."
+)
 NO_LEADER_ADVICE = "Run `troubleshoot` to see why there is no leader, and try again when there is one."
 NOT_AN_AGENT = "the response is not from a Consul agent: check the port in -http-addr or CONSUL_HTTP_ADDR"
 

@@ -14,7 +14,7 @@ from typing import Any, BinaryIO, TextIO
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
 from pyconsul_agent.cli.command_table import COMMANDS, HELP_SECTIONS, Entry, load
 from pyconsul_agent.cli.examples import EXAMPLES
-from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, NO_LEADER_ADVICE, Failure
+from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, NO_AGENT_IN_CONTAINER_ADVICE, NO_LEADER_ADVICE, Failure
 from pyconsul_agent.cli.flags import HelpRequested, SetupError, UsageError, parse, with_defaults
 from pyconsul_agent.errors import format_os_error
 from pyconsul_agent.wire.go.gotypes import quote
@@ -206,7 +206,7 @@ def _print_advice(context: Context, name: str) -> None:
     """Say what to do if a failed command's last request lacked an agent, a leader or a token."""
     # compat: Consul prints only the error.
     if context.contact.has_failed:
-        context.print_error(NO_AGENT_ADVICE)
+        context.print_error(NO_AGENT_IN_CONTAINER_ADVICE if context.is_in_container else NO_AGENT_ADVICE)
     elif context.contact.lacks_leader:
         context.print_error(NO_LEADER_ADVICE)
     elif context.contact.lacks_token and name not in EXPLAIN_A_MISSING_TOKEN:

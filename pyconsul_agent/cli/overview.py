@@ -215,7 +215,7 @@ def _hidden_findings(*, has_leader: bool) -> Row:
         action = "Use a token that has agent:read."
     else:
         summary = "The findings are not shown: the token cannot be checked without a leader, or lacks agent:read."
-        action = "Run `sudo pyconsul troubleshoot` on the agent's machine."
+        action = "Run `pyconsul troubleshoot` as root on the agent's machine, or in its container."
     finding = {"Kind": "findings-hidden", "Severity": "unknown", "Node": "", "Summary": summary}
     return finding | {"Since": "", "Action": action}
 

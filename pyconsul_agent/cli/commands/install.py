@@ -67,6 +67,11 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if not context.on("dry-run") and os.geteuid() != 0:
         raise Failure("Error: install needs root: run it again with sudo, or preview the changes with -dry-run")
     if not systemd.SYSTEMD_RUN_DIR.is_dir():
+        if context.is_in_container:
+            raise Failure(
+                "Error: a container needs no `install`: pass the agent's flags as the container's command. To restore "
+                'a backup with Compose, see "Restore" on the manual\'s page "Docker Compose"'
+            )
         raise Failure(
             "Error: this machine does not use systemd: configure its init system to start `pyconsul agent` instead"
         )

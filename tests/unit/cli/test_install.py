@@ -166,6 +166,7 @@ def test_bad_flags_change_nothing(system, words, cause):
 def test_install_is_refused_without_systemd(system, monkeypatch, tmp_path):
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "none")
     assert "does not use systemd" in refusal("-init")
+    assert "a container needs no `install`" in refusal("-init", environ={"PYCONSUL_ADDRESS_FILE": ""})
 
 
 def test_executable_unusable_by_service_is_rejected(system, monkeypatch):

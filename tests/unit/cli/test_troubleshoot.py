@@ -222,6 +222,11 @@ def test_isolated_agent_gets_advice():
     ]
 
 
+def test_advice_in_a_container_does_not_name_systemd():
+    err = run_command(["members", f"-http-addr={CLOSED}"], PYCONSUL_ADDRESS_FILE="")[2]
+    assert "docker logs" in err and "systemctl" not in err
+
+
 def test_unreachable_agent_exits_1_with_advice():
     code, _, err, _ = run_command(["troubleshoot", f"-http-addr={CLOSED}"])
     assert code == 1
