@@ -221,7 +221,7 @@ guarded(
     await page.locator("textarea").waitFor();
     await manage(`acl/token/${doomed.AccessorID}`, "DELETE");
     await open(page, "kv/motd/edit");
-    await page.getByText("This token is no longer valid").first().waitFor();
+    await page.getByText("The servers do not know this token").first().waitFor();
   },
   doomed.SecretID,
 );

@@ -20,6 +20,9 @@ const EXPIRY_WARNED_S = 28 * 86_400;
 
 /** Why there is no leader, as this agent sees it, server by server. @param {Diagnosis} diagnosis */
 export function diagnosisView(diagnosis) {
+  // Only a server asks the other servers for votes, and so knows how that went.
+  const isServer = Boolean(diagnosis.Quorum);
+  const columns = ["Server", "Gossip", ...(isServer ? ["Last vote", "Last connection"] : [])];
   return h(
     "section",
     { class: "diagnosis", key: "diagnosis", role: "alert" },
@@ -42,7 +45,7 @@ export function diagnosisView(diagnosis) {
         h(
           "tr",
           null,
-          ["Server", "Gossip", "Last vote", "Last connection"].map((name) => h("th", { scope: "col" }, name)),
+          columns.map((name) => h("th", { scope: "col" }, name)),
         ),
       ),
       h(
@@ -54,8 +57,8 @@ export function diagnosisView(diagnosis) {
             { key: server.Address },
             h("th", { scope: "row" }, server.Name || server.Address),
             h("td", null, server.Gossip || "unknown"),
-            h("td", null, server.Vote || "none"),
-            h("td", null, server.Dial || "fine"),
+            isServer && h("td", null, server.Vote || "none"),
+            isServer && h("td", null, server.Dial || "fine"),
           ),
         ),
       ),

@@ -106,7 +106,7 @@ export function denied(reason) {
   return h(
     "div",
     { class: "empty", key: "denied", role: "alert" },
-    h("h2", null, reason.includes("not found") ? "This token is no longer valid" : "Your token may not see this"),
+    h("h2", null, reason.includes("not found") ? "The servers do not know this token" : "Your token may not see this"),
     h("p", null, "Log in with a token that has the permission, or ask your cluster's administrator."),
     h("button", { type: "button", class: "primary", onclick: () => login() }, "Log in with a token"),
   );
