@@ -43,6 +43,8 @@ class Finding(GoStruct):
     summary: str = wire("Summary", default="")
     since: str = wire("Since", default="")
     action: str = wire("Action", default="")
+    is_absence: bool = newer_field("IsAbsence", default=False)
+    """Whether it says that its machine is away. Several findings and a problem can say that of one machine."""
 
 
 class DiagnosedServer(GoStruct):

@@ -167,6 +167,61 @@ browse("the overview shows the agent's findings first, and is not calm without t
   }
 });
 
+browse("the overview lists an absent server once, and not as critical if it is in maintenance", async (page) => {
+  const finding = { Node: "s3", Severity: "critical", Summary: "It is away.", Action: "Start it.", IsAbsence: true };
+  const Findings = ["server-silent", "server-missing"].map((Kind) => ({ ...finding, Kind }));
+  const away = { ...missingProblem("s3"), Kind: "node", Summary: "Node s3 is away.", Services: [], Missing: [] };
+  const serf = { Node: "s3", CheckID: "serfHealth", Name: "Serf", Status: "critical", Output: "", Notes: "" };
+  const drained = { ...serf, CheckID: "_node_maintenance" };
+  const maintenance = { Problems: [], Maintenance: [{ ...away, Severity: "maintenance" }] };
+  const answers = await calm(page, { "status/diagnosis": { json: { Servers: [], Findings } } });
+  for (const [NodeChecks, json, expected] of [
+    [[], { Problems: [] }, "trouble critical"],
+    [[], { Problems: [away] }, "trouble critical"],
+    [[serf], { Problems: [{ ...away, HasChecks: true }] }, "trouble critical"],
+    [[], maintenance, "trouble maintenance"],
+    [[serf, drained], maintenance, "trouble maintenance"],
+  ]) {
+    answers["health-summary"] = { json: { ...summaryOf([]), NodeChecks } };
+    answers["status/problems"] = { json };
+    await open(page, "overview");
+    await settled(page);
+    assert.deepEqual(await lineOf(page, "s3").evaluateAll((all) => all.map((line) => line.className)), [expected]);
+  }
+});
+
+browse("a service's page shows the problem that no check shows", async (page) => {
+  const problem = { ...missingProblem("looping"), Details: ["Its check reported: wrong port"] };
+  await calm(page, { "status/problems": { json: { Problems: [problem, missingProblem("other")] } } });
+  await open(page, "services/looping/instances");
+  const problems = page.getByRole("region", { name: "Problems" });
+  await problems.getByText("wrong port").waitFor();
+  assert.equal(await problems.getByRole("button", { name: "Dismiss looping" }).count(), 1);
+  assert.equal(await problems.locator("li").count(), 1);
+  await accessible(page);
+});
+
+browse("without a leader, a token that may read the diagnosis logs in, and no other", async (page) => {
+  await calm(page, {
+    "status/leader": { contentType: "application/json", body: '""' },
+    "acl/token/self": { status: 500, body: "No cluster leader" },
+  });
+  await page.route(/status\/diagnosis/, (route) =>
+    route.request().headers()["x-consul-token"] === "valid"
+      ? route.fulfill({ json: { Reason: "no quorum", Servers: [] } })
+      : route.fulfill({ status: 403, body: "ACL not found" }),
+  );
+  await page.locator(".who").getByRole("button", { name: "Log in" }).click();
+  for (const [secret, text] of [
+    ["wrong", "does not accept this token"],
+    ["valid", "no quorum"],
+  ]) {
+    await page.getByLabel("Secret of your token").fill(secret);
+    await page.locator("dialog").getByRole("button", { name: "Log in" }).click();
+    await page.getByText(text).waitFor();
+  }
+});
+
 browse("the overview is not calm on an old answer", async (page) => {
   const answers = await calm(page);
   await heading(page, "The only service is healthy");

@@ -117,6 +117,7 @@ def _to_finding(condition: Condition, observations: Observations) -> Finding:
         summary=condition.summary,
         since=format_time(GoTime(int(max(observations.wall_s - condition.age_s, 0)))),
         action=condition.action,
+        is_absence=bool(condition.row.absence),
     )
 
 

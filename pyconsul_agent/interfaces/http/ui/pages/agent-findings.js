@@ -78,11 +78,12 @@ function findingLine({ Severity, Node, Summary, Since, Action }) {
       at > 0 && sinceView({ at, isExact: true, isFlapping: false }),
     ),
     h("p", null, Summary),
-    Action &&
-      h(
-        "p",
-        { class: "related" },
-        Action.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part)),
-      ),
+    adviceView(Action),
   );
+}
+
+/** What to do, with its commands as code. @param {string | undefined} action */
+export function adviceView(action) {
+  const parts = action?.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part));
+  return action && h("p", { class: "related" }, parts);
 }

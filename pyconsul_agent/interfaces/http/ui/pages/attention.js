@@ -12,6 +12,7 @@ import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED } from "../parts/mesh.js";
 import { attempt } from "../parts/notice.js";
 import { flappingTag, sinceView, timeView } from "../parts/since.js";
+import { adviceView } from "./agent-findings.js";
 
 /**
  * @typedef {import("../model/fleet.js").Fleet} Fleet
@@ -23,8 +24,11 @@ const SHOWN_MAX = 20;
 const CHECKS_MAX = 2;
 const NAMES_MAX = 15;
 
-/** @param {Cause[]} all @param {Fleet} fleet @param {Journal} journal @param {{ shown: number, redraw: () => void }} state */
-export function attentionView(all, fleet, journal, state) {
+/**
+ * @param {Cause[]} all @param {Fleet} fleet @param {Journal} journal @param {{ shown: number, redraw: () => void }} state
+ * @param {Map<string, string>} advice by node
+ */
+export function attentionView(all, fleet, journal, state, advice) {
   const shown = state.shown + SHOWN_MAX;
   return [
     h(
@@ -33,7 +37,12 @@ export function attentionView(all, fleet, journal, state) {
       all
         .slice(0, shown)
         .map((cause) =>
-          h("li", { key: cause.key, class: `trouble ${cause.health}` }, causeView(cause, fleet, journal)),
+          h(
+            "li",
+            { key: cause.key, class: `trouble ${cause.health}` },
+            causeView(cause, fleet, journal),
+            cause.kind === "node" && adviceView(advice.get(cause.name)),
+          ),
         ),
     ),
     all.length > shown &&
@@ -97,7 +106,7 @@ function goneView({ name, health, callers, removal, problem }) {
 }
 
 /** @param {string} name @param {import("../model/types.js").Problem} problem */
-function dismissView(name, problem) {
+export function dismissView(name, problem) {
   const dismiss = () =>
     attempt(() => put(url`/v1/operator/notifications/dismiss?service=${name}`), `${name} is no longer expected`);
   return (

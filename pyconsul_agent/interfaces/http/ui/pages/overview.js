@@ -2,6 +2,7 @@
 
 import { memo } from "../core/page.js";
 import { h } from "../core/view.js";
+import { oncePerMachine } from "../model/absences.js";
 import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
 import { Journal } from "../model/journal.js";
@@ -47,8 +48,10 @@ export function overviewPage(page) {
     const isOwn = !agent.isLoading && isHome(agent.data);
     const diagnosed = isOwn && !diagnosis.error ? diagnosis.data : undefined;
     const { findings: own, unknown } = agent.isLoading ? { findings: [], unknown: "" } : findingsOf(diagnosis, isOwn);
-    const findings = [...own, ...asFindings(knownProblems())];
-    const away = asFindings((isOwn && !listed.error && listed.data?.Maintenance) || []);
+    const maintenance = (isOwn && !listed.error && listed.data?.Maintenance) || [];
+    const merged = oncePerMachine(own, [...knownProblems(), ...maintenance], fleet);
+    const entries = [...merged.findings, ...asFindings(merged.problems)];
+    const findings = entries.filter((entry) => entry.Severity !== "maintenance");
     const leaderless = leader.data === "";
     /** @type {Seen} */
     const seen = {
@@ -68,7 +71,7 @@ export function overviewPage(page) {
           : headline(seen),
         about: fleet.services.length > 0 && summary(seen),
       }),
-      agentFindingsView([...findings, ...away]),
+      agentFindingsView(entries),
       leaderless && diagnosed && diagnosisView(diagnosed),
       gapView(unknown),
       whenThere(source, () => [
@@ -83,7 +86,7 @@ export function overviewPage(page) {
                 "section",
                 { "aria-labelledby": "attention" },
                 h("h2", { id: "attention" }, "Needs attention"),
-                seen.causes.length ? attentionView(seen.causes, fleet, journal, list) : calmView(seen),
+                seen.causes.length ? attentionView(seen.causes, fleet, journal, list, merged.advice) : calmView(seen),
                 [unreachable.unknown, past].map(gapView),
               ),
           side({ fleet, isOwn, isBlind, diagnosed }),

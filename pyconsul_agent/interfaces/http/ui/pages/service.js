@@ -10,6 +10,7 @@ import { hrefOf, INTENTIONS, nameOf } from "../model/intentions.js";
 import { instanceHealth, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { watchMesh } from "../model/mesh.js";
+import { knownProblems } from "../model/problems.js";
 import { SELF } from "../model/self.js";
 import { count, number } from "../model/words.js";
 import { healthLine } from "../parts/health-columns.js";
@@ -22,6 +23,8 @@ import { Runs, unknownWord } from "../parts/runs.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
+import { adviceView } from "./agent-findings.js";
+import { dismissView } from "./attention.js";
 import { findingsView } from "./findings.js";
 import { watchRouting } from "./routing.js";
 import { topologyView } from "./topology.js";
@@ -79,6 +82,7 @@ export function servicePage(page) {
         actions:
           dashboard && h("a", { class: "button", href: dashboard, target: "_blank", rel: "noreferrer" }, "Metrics"),
       }),
+      problemsView(name),
       tabs(
         Object.entries(TABS).map(([key, [label]]) => ({
           href: to("services", name, key),
@@ -91,6 +95,25 @@ export function servicePage(page) {
     ];
   };
   return () => whenFound(instances, { up, title: name }, view, summary.isLoading ? summary : agent);
+}
+
+/** What the servers report about a service and no failing check shows, such as a crash loop. @param {string} name */
+function problemsView(name) {
+  const isNamed = (/** @type {string} */ other) => other.toLowerCase() === name.toLowerCase();
+  const problems = knownProblems().filter((problem) => !problem.HasChecks && problem.Services.some(isNamed));
+  if (!problems.length) return null;
+  const lines = problems.map((problem) =>
+    h(
+      "li",
+      { class: `trouble ${problem.Severity}` },
+      h("div", null, h("span", { class: `word ${problem.Severity}` }, problem.Severity)),
+      h("p", null, problem.Summary),
+      problem.Details.map((line) => h("p", { class: "related" }, line)),
+      adviceView(problem.Action),
+      dismissView(name, problem),
+    ),
+  );
+  return h("section", { class: "agent-findings", "aria-label": "Problems", key: "problems" }, h("ul", null, lines));
 }
 
 /** @param {Instance[]} all @param {Runs} runs */
