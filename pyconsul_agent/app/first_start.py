@@ -150,7 +150,7 @@ def _token_mismatch(text: str, files: Files, data_dir: str) -> str | None:
         *certificates.ca_fingerprints(trust.succession),
         *map(certificates.ca_fingerprint, trust.authorities),
     ]
-    # A token names the CA that was current when it was created. Only servers store the earlier CAs, and not all of them.
+    # A token names the CA that was current when it was created. Only servers store earlier CAs, up to a limit.
     knows_every_ca = 0 < len(trust.succession) < certificates.CA_SUCCESSION_MAX
     if knows_every_ca and token.authority not in fingerprints:
         return (

@@ -45,6 +45,7 @@ from pyconsul_agent.interfaces.http.txn import Transactions
 from pyconsul_agent.interfaces.http.ui_internal import InternalUI
 from pyconsul_agent.interfaces.http.virtual_ip import VirtualIPs
 from pyconsul_agent.ops.monitoring.notifications.http import Notifications
+from pyconsul_agent.structs.diagnosis import Reader
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
@@ -135,7 +136,8 @@ def _enrolled_ui(
     from pyconsul_agent.ops.cluster.enrollment.ui_enrolled import EnrolledUI
 
     async def certificate_ends() -> dict[str, int]:
-        await findings(lambda node: False)  # this requests fresh reports from all members
+        nobody = Reader(reads_all=frozenset(), reads_node=lambda node: False, reads_keys_under=lambda prefix: False)
+        await findings(nobody)  # this requests fresh reports from all members
         return delegate.reports.certificate_expiries()
 
     return (EnrolledUI(delegate, defaults, new_uuid, monotonic, certificate_ends),)
