@@ -19,6 +19,8 @@ ADMIN_TOKEN = "/var/lib/pyconsul/admin.token"
 WRITE_EVERY_S = 0.1
 LATEST = 'present_version = "latest"\n'
 """The configuration that the guide recommends for a new cluster. Tests with other programs use it."""
+WITHOUT_VERSION = {" -present-version latest": ""}
+"""Removes the guide's flag from a command, so that the default or a test's own configuration applies."""
 
 
 class EnrolledCluster:
@@ -39,7 +41,7 @@ class EnrolledCluster:
         prepare_server: Callable[[Machine], None] = lambda server: None,
     ) -> None:
         self.lan = lan
-        self.production = Recipe("production")
+        self.production = Recipe("production", "2. Start the cluster", "3. Give each application a token")
         self.servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
         """The current servers. A test that replaces a server must update this list."""
         self.client = lan.add("c1", "10.0.0.11")
@@ -51,7 +53,7 @@ class EnrolledCluster:
         for server in self.servers:
             prepare_server(server)
         first, *other_servers = self.servers
-        self.production.run("install -init", first)
+        self.production.run("install -init", first, WITHOUT_VERSION)
         joins = [(other_server, "server") for other_server in other_servers]
         if with_client:
             joins.append((self.client, "client"))
@@ -70,7 +72,7 @@ class EnrolledCluster:
     def join(self, machine: Machine, token: str) -> None:
         """Join a machine using the guide's command for the token's role. Raises ValueError."""
         placeholder = f"PYC1-{token.split('-')[1]}-..."
-        self.production.run(placeholder, machine, {placeholder: token})
+        self.production.run(placeholder, machine, {placeholder: token, **WITHOUT_VERSION})
 
     @property
     def _server(self) -> Machine:

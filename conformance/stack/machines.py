@@ -45,6 +45,8 @@ read -r  # until the test closes the pipe or ends; all processes of the machine 
 class Machine:
     """A machine, which starts as soon as it is created. Raises Missing."""
 
+    run_dir = "/run"
+
     def __init__(self, name: str, address: str, folder: Path, environ: Mapping[str, str]) -> None:
         self.name, self.address, self._folder, self._environ = name, address, folder, environ
         self._init = subprocess.Popen(
