@@ -64,6 +64,7 @@ def exclusive_engine(wrapper_dir: Path) -> Iterator[None]:
             raise Missing("another test run is using the Docker engine") from None
         patch.setenv("PATH", str(wrapper_dir), prepend=os.pathsep)
         patch.setenv("COMPOSE_PROJECT_NAME", COMPOSE_PROJECT)
+        patch.setenv("CLUSTER_DIR", str(wrapper_dir / "cluster"))  # not a developer's receivers and backups
         remove_test_objects()
         try:
             yield

@@ -112,5 +112,7 @@ def test_compose_agents_have_named_volumes_and_servers_do_not_leave(file):
         (mount,) = [mount for mount in compose["services"][name]["volumes"] if mount.endswith(":/data")]
         assert mount.removesuffix(":/data") in compose["volumes"]
     for name in ("server1", "server2", "server3"):
-        config = json.loads(compose["services"][name]["environment"]["CONSUL_LOCAL_CONFIG"])
-        assert config == {"leave_on_terminate": False, "skip_leave_on_interrupt": True, "autopilot": {"min_quorum": 3}}
+        # As a flag, these settings survive a user's own CONSUL_LOCAL_CONFIG.
+        command = compose["services"][name]["command"]
+        config = command[command.index("-hcl") + 1]
+        assert config == "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
