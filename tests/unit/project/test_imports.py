@@ -61,7 +61,9 @@ ALLOWED: dict[str, set[str]] = {
     "agent": {"env", "telemetry", "serf", "acl", "query", "watch", "xds", "wire", "structs", "errors", "version"},
     "interfaces": {"env", "telemetry", "agent", "acl", "query", "xds", "wire", "structs", "errors", "version"},
     "ops.cluster.recovery.sealed_ca": {"wire", "structs", "errors"},
+    "ops.monitoring.kinds": {"structs"},
     "ops": {
+        "ops.monitoring.kinds",
         "acl",
         "client",
         "interfaces",
