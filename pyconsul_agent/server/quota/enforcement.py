@@ -144,7 +144,7 @@ class Quota:
             raise QuotaExceeded(
                 f"storage quota exceeded: {self._cause()}. Reads, deletions and small updates still work. "
                 f"Delete data, give the servers more room, or set {QUOTA_KEY} (-1 turns the quota off); "
-                "`troubleshoot` on the leader names the largest data"
+                "`status` on the leader names the largest data"
             )
         self._pending_writes.append(_PendingWrite(self._now(), self._raft.last_index, size))
         self._pending_bytes += size
