@@ -212,6 +212,7 @@ def observe_founder(flags):
         observations["names"] = names.get_values_for_type(x509.DNSName)
         observations["has_copy"] = site.files(server).exists("/ca.pem")
         observations["receivers"] = server.agent._notifications is not None
+        observations["problems"] = await site.ok("GET /v1/status/problems")
 
     observations = {}
     simulate(scenario)
@@ -224,6 +225,7 @@ OF_A_FOUNDER = {
     "enrollment.https_names": ["consul.example"],
     "notifications": [{"url": "http://10.0.0.9/hook"}],
     "heartbeat.url": "http://10.0.0.9/ping",
+    "required_services": ["db"],
 }
 
 
