@@ -2,6 +2,7 @@
 
 import gzip
 import io
+import os
 import tarfile
 
 import pytest
@@ -41,8 +42,14 @@ def active(agent):
 @pytest.mark.gate
 def test_restoring_ca_requires_key_file(agent, tmp_path):
     before = active(agent)
-    assert run(agent, "snapshot save a.snap") == (0, "")
-    assert run(agent, "snapshot save b.snap") == (0, "")
+    code, notice = run(agent, "snapshot save a.snap")
+    assert (code, notice.startswith("Keep consul-ca.key: "), "-ca-in-clear" in notice) == (0, True, True)
+    key_file = tmp_path / "consul-ca.key"
+    os.utime(key_file, (0, 0))
+    assert run(agent, "snapshot save b.snap") == (0, notice)
+    modified = [(tmp_path / name).stat().st_mtime_ns for name in ("a.snap", "consul-ca.key", "b.snap")]
+    assert modified == sorted(modified), "retention by age keeps the key, and the newest file is the archive"
+    assert run(agent, "snapshot save -ca-key-file=consul-ca.key c.snap") == (0, "")
     assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
     assert (tmp_path / "consul-ca.key").rename("safe.key").stat().st_mode & 0o777 == 0o600
 
@@ -57,6 +64,7 @@ def test_restoring_ca_requires_key_file(agent, tmp_path):
     for name, reason in (("other.key", "another key"), ("none.key", "no such file"), ("key.pem", "32 bytes")):
         code, output = run(agent, f"snapshot restore -ca-key-file={name} a.snap")
         assert (code, reason in output, active(agent)) == (1, True, (domain, root)), output
+        assert "To restore everything else" in output
 
     assert run(agent, "snapshot restore -ca-key-file=safe.key a.snap") == (0, "")
     assert active(agent) == before
@@ -75,7 +83,7 @@ def test_scheduled_archives_are_sealed_or_not_written(agent, tmp_path):
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
     assert not list(tmp_path.glob("*.snap*"))
     code, output = run(agent, "snapshot agent -interval=0")
-    assert (code, "Created ./consul-ca.key" in output) == (0, True)
+    assert (code, "Keep ./consul-ca.key" in output) == (0, True)
     (archive,) = tmp_path.glob("*.snap*")
     assert b"PRIVATE KEY" not in gzip.decompress(archive.read_bytes())
     assert (run(agent, f"snapshot restore {archive}"), active(agent)) == ((0, ""), before)

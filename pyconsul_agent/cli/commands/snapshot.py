@@ -6,7 +6,7 @@ import json
 import os
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import IO
 from urllib.parse import quote, unquote
 
@@ -63,10 +63,10 @@ def run_save(context: Context, arguments: Sequence[str]) -> int:
             )
         with fail_on_error("Error querying Consul agent for -append-filename", APIError):
             path = _append_to_filename(context.api(), path, parts, context.text("datacenter"))
-    return save_to(context, path, hints=context.err.isatty())  # scripts see only what Consul prints
+    return save_to(context, path)
 
 
-def save_to(context: Context, path: str, *, hints: bool = True) -> int:
+def save_to(context: Context, path: str) -> int:
     """Write an archive, verify it, and only then move it into place. Return the exit code."""
     unverified_path = f"{path}.unverified"
     try:
@@ -80,7 +80,7 @@ def save_to(context: Context, path: str, *, hints: bool = True) -> int:
                 return context.print_error(f"Error writing unverified snapshot file: {_format_error(error)}")
             except APIError as error:
                 return context.print_error(f"Error writing unverified snapshot file: {error}")
-        return _verify_saved(context, unverified_path, path, index, hints=hints)
+        return _verify_saved(context, unverified_path, path, index)
     except APIError as error:
         return context.print_error(f"Error saving snapshot: {error}")
     finally:
@@ -107,7 +107,7 @@ def _append_to_filename(api: API, path: str, parts: Sequence[str], datacenter: s
     )
 
 
-def _verify_saved(context: Context, unverified_path: str, path: str, index: str, *, hints: bool) -> int:
+def _verify_saved(context: Context, unverified_path: str, path: str, index: str) -> int:
     try:
         read_archive_meta(unverified_path)
     except OSError as error:
@@ -116,7 +116,7 @@ def _verify_saved(context: Context, unverified_path: str, path: str, index: str,
         return context.print_error(f"Error verifying snapshot file: {error}")
     if not context.on("ca-in-clear"):
         try:
-            _encrypt_ca(context, unverified_path, hints=hints)
+            _encrypt_ca(context, unverified_path)
         except (OSError, ValueError, DecodeError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
             return context.print_error(
@@ -139,7 +139,11 @@ def run_restore(context: Context, arguments: Sequence[str]) -> int:
             upload_file = _open_for_upload(context, file, path, exit_stack)
         except (OSError, ValueError) as error:
             reason = _format_error(error) if isinstance(error, OSError) else error
-            return context.print_error(f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}")
+            return context.print_error(
+                f"Error decrypting the Connect CA with {_ca_key_path(context, path)}: {reason}\n"
+                f"To restore everything else, move the snapshot to a directory without {SHARED_KEY_NAME}, and restore "
+                "it without -ca-key-file. The Connect CA then gets a new root."
+            )
         api = context.api()
         with (
             fail_on_api_error(api, "acl:write", "Error restoring snapshot"),
@@ -228,7 +232,7 @@ def _ca_key_path(context: Context, archive: str) -> str:
     return context.text("ca-key-file") or os.path.join(os.path.dirname(archive), SHARED_KEY_NAME)
 
 
-def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
+def _encrypt_ca(context: Context, path: str) -> None:
     """Rewrite an archive with the CA encrypted, if it contains the CA's key.
 
     Raises OSError, ValueError, DecodeError.
@@ -238,7 +242,14 @@ def _encrypt_ca(context: Context, path: str, *, hints: bool) -> None:
         archived_ca = ArchivedCA(file)
         if not archived_ca.has_plaintext_key:
             return
-        if _create_key(key_path) and hints:
+        is_new = _create_key(key_path)
+        _renew_modification_time(key_path)
+        if not context.text("ca-key-file"):
+            context.err.write(
+                f"Keep {key_path}: the Connect CA in this snapshot cannot be restored without it. "
+                "For one complete file, as in Consul, pass -ca-in-clear.\n"
+            )
+        elif is_new:
             context.err.write(
                 f"Created {key_path}: the Connect CA cannot be restored without it. Keep a copy elsewhere.\n"
             )
@@ -258,6 +269,15 @@ def _create_key(path: str) -> bool:
     except FileExistsError:
         return False
     return True
+
+
+def _renew_modification_time(key_path: str) -> None:
+    """Make the key as recent as the archive that is about to be written.
+
+    Scripts that delete old files then keep the key, and scripts that upload the newest file still pick the archive.
+    """
+    with suppress(OSError):  # a key on a read-only mount, or another user's, still encrypts
+        os.utime(key_path)
 
 
 def _open_for_upload(context: Context, file: IO[bytes], path: str, exit_stack: ExitStack) -> IO[bytes]:
