@@ -33,6 +33,7 @@ RUN groupadd --system --gid 850 pyconsul \
  && rm -rf /var/lib/apt/lists/* \
  && mkdir /opt/busybox \
  && busybox --install -s /opt/busybox \
+ && rm /opt/busybox/nc \
  && ln -s /usr/sbin/gosu /sbin/su-exec
 COPY --from=build /opt/pyconsul /opt/pyconsul
 COPY docker /tmp/docker
@@ -42,6 +43,7 @@ RUN cd /tmp/docker \
  && install start /usr/local/bin/docker-entrypoint.sh \
  && install check-container /bin/check-http \
  && install check-container /bin/check-cmd \
+ && install nc /opt/busybox/ \
  && install pyconsul-init /opt/pyconsul/bin/ \
  && install -m 644 official.json /opt/pyconsul/ \
  && install -m 644 config/pyconsul.json /config/ \

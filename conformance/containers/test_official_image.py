@@ -55,6 +55,9 @@ def test_default_start_runs_dev_agent_like_official_image(start_container):
         wget -qO- localhost:8500/v1/kv/color | jq -r '.[0].Key'
         dumb-init su-exec consul:consul /bin/consul kv get color
         nc -w 1 127.0.0.1 8500 </dev/null
+        nc -z localhost 8500
+        nc -zv 127.0.0.1 8600 -w 1 2>/dev/null
+        if nc -z localhost 1; then exit 1; fi
         id consul
     """
     lines = docker("exec", container, "sh", "-ec", script).splitlines()
@@ -82,6 +85,26 @@ def test_server_starts_on_group_writable_volume(user, path, start_container, tmp
     flags = [f"--user={user}", "--group-add=2000", f"--volume={tmp_path}:{path}"]
     start_container(flags, ["agent", "-server", "-bootstrap", "-bind=127.0.0.1", f"-data-dir={path}"])
     assert (tmp_path / "node-id").exists()
+
+
+@pytest.mark.parametrize("agent", ["consul agent -config-dir=/consul/config", "docker-entrypoint.sh agent"])
+def test_agent_that_a_shell_starts_reads_the_environment_config_once(agent, start_container):
+    variable = 'CONSUL_LOCAL_CONFIG={"retry_join": ["127.0.0.1"]}'
+    container = start_container(("-e", variable), ("sh", "-c", f"{agent} -dev & wait"))
+    script = "curl -fs localhost:8500/v1/agent/self | jq -c .DebugConfig.RetryJoinLAN"
+    assert docker("exec", container, "sh", "-c", script).strip() == '["127.0.0.1"]'
+
+
+def test_script_starts_with_a_warning_if_the_config_directory_is_read_only(start_container, tmp_path):
+    flags = ("-e", "CONSUL_LOCAL_CONFIG={}", "-v", f"{tmp_path}:/consul/config:ro")
+    container = start_container(flags, ("sh", "-c", "consul agent -dev"))
+    logs = subprocess.run(["docker", "logs", container], capture_output=True, text=True, check=True)
+    assert "cannot write CONSUL_LOCAL_CONFIG to /consul/config" in logs.stderr
+
+
+def test_id_variables_choose_the_user_and_the_owner(start_container):
+    container = start_container(("-e", "CONSUL_UID=1234", "-e", "CONSUL_GID=99"), ("agent", "-bind=127.0.0.1"))
+    assert docker("exec", container, "stat", "-c", "%u:%g", "/consul/data/node-id").strip() == "1234:99"
 
 
 @pytest.mark.long

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import fcntl
+import grp
 import os
 import pwd
 import shutil
 import socket
 import stat
 import struct
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
+from pyconsul_agent.cli.container.local_config import is_copy
 from pyconsul_agent.cli.failures import Failure
 
 # The bits of capabilities(7).
@@ -43,6 +45,28 @@ class Host:
             raise Failure(f"no user {name} in this image (PYCONSUL_RUN_AS)") from None
         return account.pw_uid, account.pw_gid
 
+    def id_from_variable(self, variable: str, default: int) -> int:
+        """Return the ID that CONSUL_UID or CONSUL_GID gives as a number or a name. Raises Failure."""
+        value = self.environ.get(variable)
+        if not value:
+            return default
+        if value.isdecimal():
+            return int(value)
+        try:
+            if variable == "CONSUL_UID":
+                return pwd.getpwnam(value).pw_uid
+            return grp.getgrnam(value).gr_gid
+        except KeyError:
+            raise Failure(f"{variable}={value} is neither a number nor a name in this image") from None
+
+    def denies(self, path: str, access: int, uid: int, groups: Collection[int]) -> bool:
+        """Return whether a file exists, and its mode denies a user the access, such as `os.R_OK`."""
+        try:
+            status = os.stat(path)
+        except OSError:
+            return False
+        return not mode_permits(status, access, uid, groups)
+
     def interface_address(self, name: str) -> str:
         """Return the first IPv4 address of a network interface. Raises Failure."""
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
@@ -54,12 +78,13 @@ class Host:
         return socket.inet_ntoa(response[20:24])
 
     def config_texts(self, directory: str) -> dict[str, str]:
-        """Return the contents of a directory's configuration files, keyed by file name."""
+        """Return the contents of a directory's configuration files by name, without a copy of CONSUL_LOCAL_CONFIG."""
         contents = {}
         try:
             for name in sorted(os.listdir(directory)):
-                if name.endswith((".json", ".hcl")):
-                    with open(os.path.join(directory, name), encoding="utf-8", errors="replace") as file:
+                path = os.path.join(directory, name)
+                if name.endswith((".json", ".hcl")) and not is_copy(path):
+                    with open(path, encoding="utf-8", errors="replace") as file:
                         contents[name] = file.read()
         except OSError:
             return contents  # the agent will report any file that it cannot read
@@ -87,6 +112,17 @@ class Host:
                 if fields[1] == "00000000" and int(fields[3], 16) & RTF_GATEWAY:
                     return socket.inet_ntoa(struct.pack("<L", int(fields[2], 16)))
         return FALLBACK_GATEWAY
+
+
+def mode_permits(status: os.stat_result, access: int, uid: int, groups: Collection[int]) -> bool:
+    """Return whether a file's mode gives a user the access, such as `os.W_OK | os.X_OK`."""
+    if status.st_uid == uid:
+        needed_mode = access << 6
+    elif status.st_gid in groups:
+        needed_mode = access << 3
+    else:
+        needed_mode = access
+    return status.st_mode & needed_mode == needed_mode
 
 
 def _capabilities() -> int:

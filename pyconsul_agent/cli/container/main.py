@@ -7,8 +7,9 @@ import os
 import sys
 from collections.abc import Collection, Sequence
 
-from pyconsul_agent.cli.container.host import DAC_OVERRIDE, Host
-from pyconsul_agent.cli.container.plan import StartPlan, User, make_plan
+from pyconsul_agent.cli.container.host import DAC_OVERRIDE, Host, mode_permits
+from pyconsul_agent.cli.container.local_config import remove_copy, write_copy
+from pyconsul_agent.cli.container.plan import StartPlan, User, make_plan, official_config_dir
 from pyconsul_agent.cli.container.run_line import docker_run_line
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.errors import add_path_to_errors
@@ -40,6 +41,10 @@ def _report(message: str) -> None:
 
 def _prepare(plan: StartPlan, host: Host) -> None:
     """Set up the directories and the configuration from the environment. Raises Failure, OSError."""
+    if plan.copies_local_config:
+        _copy_local_config(host)
+    elif plan.local_config_path is not None:
+        _remove_local_config_copy(host)
     if plan.user is not None:
         for directory in plan.owned_dirs:
             _change_owner(directory, plan.user, recursive=directory == plan.data_dir)
@@ -52,6 +57,27 @@ def _prepare(plan: StartPlan, host: Host) -> None:
         os.chdir(plan.data_dir)
     if plan.local_config_path is not None:
         write_local_config(plan.local_config_path, host.environ["CONSUL_LOCAL_CONFIG"], plan.user)
+
+
+def _copy_local_config(host: Host) -> None:
+    """Write CONSUL_LOCAL_CONFIG to the configuration directory, or warn: the command may not need it."""
+    directory = official_config_dir(host)
+    try:
+        write_copy(directory, host.environ["CONSUL_LOCAL_CONFIG"])
+    except OSError as error:
+        _report(
+            f"cannot write CONSUL_LOCAL_CONFIG to {directory} ({error.strerror}), so `consul agent` will run without "
+            "it: make the directory writable, or start the agent with `docker-entrypoint.sh agent`"
+        )
+
+
+def _remove_local_config_copy(host: Host) -> None:
+    """Remove the copy that was made for a script, because the agent gets the variable by a flag."""
+    directory = official_config_dir(host)
+    try:
+        remove_copy(directory)
+    except OSError as error:
+        _report(f"cannot remove an earlier copy of CONSUL_LOCAL_CONFIG from {directory} ({error.strerror})")
 
 
 def _change_owner(directory: str, user: User, *, recursive: bool) -> None:
@@ -82,13 +108,7 @@ def require_writable(directory: str, uid: int, groups: Collection[int], *, overr
         raise Failure(f"{directory} cannot be used: {error.strerror}") from None
     if is_read_only:
         raise Failure(f"{directory} is read-only: mount it without :ro")
-    if status.st_uid == uid:
-        needed_mode = 0o300
-    elif status.st_gid in groups:
-        needed_mode = 0o030
-    else:
-        needed_mode = 0o003
-    if not overrides_modes and status.st_mode & needed_mode != needed_mode:
+    if not overrides_modes and not mode_permits(status, os.W_OK | os.X_OK, uid, groups):
         raise Failure(
             f"{directory} belongs to uid {status.st_uid} and is not writable for uid {uid}: chown it, "
             f"start with --user {status.st_uid}, or as root with SETUID, SETGID and CHOWN"

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Sequence
 from pyconsul_agent.cli.container.arguments import flag_values, has_flag
 from pyconsul_agent.cli.container.hints import other_image_warning, unused_data_warning
 from pyconsul_agent.cli.container.host import NET_BIND_SERVICE, SETGID, SETUID, Host
+from pyconsul_agent.cli.container.local_config import extension_for
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.record import Record, replace
 
@@ -15,6 +16,8 @@ IMAGE_CONFIG_FILE = "pyconsul.json"
 OFFICIAL_DEFAULTS = "/opt/pyconsul/official.json"
 DOCKER_SOCKET = "/var/run/docker.sock"
 SCRATCH = "/dev/shm"  # noqa: S108 -- writable in every container, even with a read-only root
+ADDRESS_VARIABLES = {"CONSUL_BIND": "-bind", "CONSUL_CLIENT": "-client"}
+"""The variables that hold a whole flag. Each takes precedence over the variable with the suffix `_INTERFACE`."""
 PUBLIC_RECURSOR = "8.8.8.8"
 """The DNS server that progrium/consul used for names outside its domain."""
 
@@ -37,7 +40,9 @@ class StartPlan(Record):
     owned_dirs: Sequence[str] = ()
     """The directories to give to `user`."""
     local_config_path: str | None = None
-    """Where to write CONSUL_LOCAL_CONFIG."""
+    """Where to write CONSUL_LOCAL_CONFIG for the agent that `command` starts."""
+    copies_local_config: bool = False
+    """Whether to put CONSUL_LOCAL_CONFIG into the configuration directory, where any other command expects it."""
     warnings: Sequence[str] = ()
 
     @property
@@ -75,14 +80,31 @@ def make_plan(arguments: Sequence[str], host: Host) -> StartPlan:
     from pyconsul_agent.cli.main import PROGRAM_NAMES
 
     if first in COMMANDS:
-        return StartPlan(_pyconsul_command(arguments, host))
+        return _plan_other_command(arguments, host)
     if first in PROGRAM_NAMES:
         if rest[:1] == ["agent"]:
             return _plan_agent_as_typed(rest[1:], host)
-        return StartPlan(_pyconsul_command(rest, host))
+        return _plan_other_command(rest, host)
     if not host.is_program(first):
         raise Failure(f"{first} is neither a pyconsul command nor a program in this image")
-    return StartPlan(arguments)
+    return StartPlan(arguments, copies_local_config=_local_config_path(host) is not None)
+
+
+def official_config_dir(host: Host) -> str:
+    """Return the configuration directory that the official image would use."""
+    return host.environ.get("CONSUL_CONFIG_DIR") or "/consul/config"
+
+
+def _official_data_dir(host: Host) -> str:
+    return host.environ.get("CONSUL_DATA_DIR") or "/consul/data"
+
+
+def _plan_other_command(arguments: Sequence[str], host: Host) -> StartPlan:
+    """Plan a pyconsul command other than `agent`."""
+    plan = StartPlan(_pyconsul_command(arguments, host), copies_local_config=_local_config_path(host) is not None)
+    if _has_id_variables(host):
+        return _drop_privileges(plan, host, owned_dirs=())
+    return plan
 
 
 def _pyconsul_command(arguments: Sequence[str], host: Host) -> list[str]:
@@ -112,7 +134,7 @@ def _plan_progrium_agent(given: Sequence[str], host: Host, *, reads_config_dir: 
     # The image's own configuration sets data_dir, but a configuration mounted over it might not.
     if not has_flag(given, "dev") and not any("data_dir" in text for text in texts):
         flags.append("-data-dir=/data")
-    flags += _interface_flags(host)
+    flags += _address_flags(host)
 
     texts += _named_config_texts(given, host)
     names_recursor = has_flag(given, "recursor") or any("recursor" in text for text in texts)
@@ -131,13 +153,13 @@ def _plan_agent_in_progrium_dirs(given: Sequence[str], host: Host) -> StartPlan:
 
 def _plan_official_agent(given: Sequence[str], host: Host) -> StartPlan:
     """Plan an agent that behaves like the official image."""
-    config_dir = host.environ.get("CONSUL_CONFIG_DIR") or "/consul/config"
-    data_dir = host.environ.get("CONSUL_DATA_DIR") or "/consul/data"
+    config_dir = official_config_dir(host)
+    data_dir = _official_data_dir(host)
     flags = [f"-config-file={OFFICIAL_DEFAULTS}", f"-config-dir={config_dir}"]
     flags += _local_config_flags(host)
     if not has_flag(given, "dev"):
         flags.append(f"-data-dir={data_dir}")
-    flags += _interface_flags(host)
+    flags += _address_flags(host)
     flags += _recursor_flags(host, default="none")
     return _plan_agent(flags, given, host, config_dir=config_dir, data_dir=data_dir)
 
@@ -145,10 +167,13 @@ def _plan_official_agent(given: Sequence[str], host: Host) -> StartPlan:
 def _plan_agent_as_typed(given: Sequence[str], host: Host) -> StartPlan:
     """Plan `consul agent ...`, adding only the defaults and CONSUL_LOCAL_CONFIG.
 
-    Such a command specifies its own directories, which may belong to root.
+    Such a command specifies its own directories, which may belong to root, so it changes its user only on request.
     """
     arguments = ["agent", f"-config-file={OFFICIAL_DEFAULTS}", *given, *_local_config_flags(host)]
-    return StartPlan(_pyconsul_command(arguments, host), local_config_path=_local_config_path(host))
+    plan = StartPlan(_pyconsul_command(arguments, host), local_config_path=_local_config_path(host))
+    if _has_id_variables(host):
+        plan = _drop_privileges(plan, host, owned_dirs=(_official_data_dir(host), official_config_dir(host)))
+    return _warn_of_unread_files(plan, host)
 
 
 def _plan_agent(
@@ -158,8 +183,23 @@ def _plan_agent(
     command = _pyconsul_command(["agent", *image_flags, *given], host)
     plan = StartPlan(command, data_dir=data_dir, local_config_path=_local_config_path(host))
     plan = _drop_privileges(plan, host, owned_dirs=(data_dir, config_dir))
+    plan = _warn_of_unread_files(plan, host)
+    for variable, flag in ADDRESS_VARIABLES.items():
+        if host.environ.get(variable) and not _flags_in_variable(variable, host):
+            plan = plan.with_warning(f"{variable} has no effect: it must be a whole flag, such as {flag}=10.0.0.1")
     is_bare = not (given or plan.local_config_path or _has_user_config(config_dir, host))
     return plan.with_warning(other_image_warning(given, host.environ, is_bare=is_bare))
+
+
+def _warn_of_unread_files(plan: StartPlan, host: Host) -> StartPlan:
+    """Add a warning for each of the image's directories that has the user's files, but that the agent does not read."""
+    named_paths = [*flag_values(plan.command, "config-dir"), *flag_values(plan.command, "config-file")]
+    read_dirs = {os.path.normpath(path) for path in named_paths}
+    read_dirs |= {os.path.dirname(path) for path in read_dirs}
+    for directory in sorted({"/config", os.path.normpath(official_config_dir(host))} - read_dirs):
+        if _has_user_config(directory, host):
+            plan = plan.with_warning(f"the files in {directory} are not read: to use them, add -config-dir={directory}")
+    return plan
 
 
 def _named_config_texts(given: Sequence[str], host: Host) -> Iterator[str]:
@@ -175,8 +215,7 @@ def _local_config_path(host: Host) -> str | None:
     text = host.environ.get("CONSUL_LOCAL_CONFIG", "").strip()
     if not text:
         return None
-    extension = "json" if text.startswith("{") else "hcl"
-    return f"{SCRATCH}/pyconsul-local.{extension}"
+    return f"{SCRATCH}/pyconsul-local.{extension_for(text)}"
 
 
 def _local_config_flags(host: Host) -> list[str]:
@@ -184,11 +223,18 @@ def _local_config_flags(host: Host) -> list[str]:
     return [f"-config-file={path}"] if path else []
 
 
-def _interface_flags(host: Host) -> Iterator[str]:
-    if interface := host.environ.get("CONSUL_BIND_INTERFACE"):
-        yield f"-bind={host.interface_address(interface)}"
-    if interface := host.environ.get("CONSUL_CLIENT_INTERFACE"):
-        yield f"-client={host.interface_address(interface)}"
+def _address_flags(host: Host) -> Iterator[str]:
+    for variable, flag in ADDRESS_VARIABLES.items():
+        if flags := _flags_in_variable(variable, host):
+            yield from flags
+        elif interface := host.environ.get(f"{variable}_INTERFACE"):
+            yield f"{flag}={host.interface_address(interface)}"
+
+
+def _flags_in_variable(variable: str, host: Host) -> list[str]:
+    """Return the words of a variable, or nothing if it does not start with a flag."""
+    text = host.environ.get(variable, "").strip()
+    return text.split() if text.startswith("-") else []
 
 
 def _recursor_flags(host: Host, *, default: str) -> list[str]:
@@ -196,13 +242,37 @@ def _recursor_flags(host: Host, *, default: str) -> list[str]:
     return [f"-recursor={address}" for address in text.replace(",", " ").split() if address != "none"]
 
 
+def _has_id_variables(host: Host) -> bool:
+    return bool(host.environ.get("CONSUL_UID") or host.environ.get("CONSUL_GID"))
+
+
+def _is_locked_out(user: User, plan: StartPlan, host: Host) -> bool:
+    """Return whether the user cannot write the agent's data directory or read its configuration."""
+    needs = [(path, os.R_OK) for path in flag_values(plan.command, "config-file") if path != plan.local_config_path]
+    for directory in flag_values(plan.command, "config-dir"):
+        needs.append((directory, os.R_OK))
+        needs += [(os.path.join(directory, name), os.R_OK) for name in host.config_texts(directory)]
+    if plan.data_dir is not None and plan.uses_data_dir:
+        needs.append((plan.data_dir, os.W_OK | os.X_OK))
+    else:
+        needs += [(path, os.W_OK | os.X_OK) for path in flag_values(plan.command, "data-dir")[-1:]]
+    return any(host.denies(path, access, user.uid, user.groups) for path, access in needs)
+
+
 def _drop_privileges(plan: StartPlan, host: Host, *, owned_dirs: Sequence[str]) -> StartPlan:
-    """Make the plan run as PYCONSUL_RUN_AS, if we are root and can switch users."""
+    """Make the plan run as CONSUL_UID and CONSUL_GID, or else PYCONSUL_RUN_AS, if we are root and can switch users."""
     name = host.environ.get("PYCONSUL_RUN_AS") or "pyconsul"
-    if host.uid != 0 or name == "root":
+    if host.uid != 0:
+        if host.id_from_variable("CONSUL_UID", host.uid) != host.uid:
+            return plan.with_warning(f"CONSUL_UID has no effect, because the container starts as uid {host.uid}")
         return plan
-    uid, gid = host.user(name)
+    if name == "root" and not _has_id_variables(host):
+        return plan
+    default_uid, default_gid = host.user(name)
+    uid = host.id_from_variable("CONSUL_UID", default_uid)
+    gid = host.id_from_variable("CONSUL_GID", default_gid)
     if not (host.capabilities & SETUID and host.capabilities & SETGID):
+        name = host.environ.get("CONSUL_UID") or name
         return plan.with_warning(
             f"not permitted to become {name}, running as root: use --user {uid}, or grant SETUID, SETGID and CHOWN"
         )
@@ -217,7 +287,10 @@ def _drop_privileges(plan: StartPlan, host: Host, *, owned_dirs: Sequence[str]) 
     if host.capabilities & NET_BIND_SERVICE:
         # Unlike a file capability, an ambient one works with no-new-privileges and needs no copy of the interpreter.
         setpriv += ["--inh-caps=-all,+net_bind_service", "--ambient-caps=-all,+net_bind_service"]
-    if host.environ.get("CONSUL_DISABLE_PERM_MGMT"):
+    if "CONSUL_DISABLE_PERM_MGMT" in host.environ:
+        # compat: the official image always stays root. Here, an agent that works without root does not get it.
+        if _is_locked_out(user, plan, host):
+            return plan
         owned_dirs = ()
     # The init process runs as the agent's user: without CAP_KILL, even root cannot signal another user's process.
     return replace(plan, command=[*setpriv, *plan.command], user=user, owned_dirs=owned_dirs)

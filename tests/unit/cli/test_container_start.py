@@ -14,6 +14,8 @@ from pyconsul_agent.cli.command_table import COMMANDS
 from pyconsul_agent.cli.commands.agent import FLAGS
 from pyconsul_agent.cli.container.hints import BITNAMI
 from pyconsul_agent.cli.container.host import SETGID, SETUID
+from pyconsul_agent.cli.container.host import Host as RealHost
+from pyconsul_agent.cli.container.local_config import remove_copy, write_copy
 from pyconsul_agent.cli.container.main import require_writable, write_local_config
 from pyconsul_agent.cli.container.plan import User, make_plan
 from pyconsul_agent.cli.container.run_line import docker_run_line
@@ -34,11 +36,17 @@ class Host:
         self._configs = {"/config": IMAGE_CONFIG} if configs is None else configs
         self._files, self._docker = files, docker
         self.groups = {uid}
+        self.only_for_root = ()
 
     def user(self, name):
         if name != "pyconsul":
             raise Failure(f"no user {name}")
         return 850, 850
+
+    id_from_variable = RealHost.id_from_variable
+
+    def denies(self, path, access, uid, groups):
+        return path in self.only_for_root
 
     def interface_address(self, name):
         return {"eth0": "10.1.0.2", "eth1": "10.2.0.2"}[name]
@@ -322,3 +330,79 @@ def test_bitnami_variables_get_flag_hints_without_values():
     warning = make_plan(["agent", "-bootstrap-expect=3"], host).warnings[0]
     assert warning == "CONSUL_GOSSIP_ENCRYPTION_KEY: bitnami's variables have no effect; use `agent` with -encrypt"
     assert {flag[1:] for flag in BITNAMI.values()} <= {flag.name for flag in FLAGS}
+
+
+def root_host(environ, **facts):
+    return Host(environ, uid=0, capabilities=ALL_CAPABILITIES, **facts)
+
+
+def test_address_variables_hold_flags_and_override_the_interfaces():
+    environ = {"CONSUL_BIND": "-bind 10.9.9.9", "CONSUL_BIND_INTERFACE": "eth1", "CONSUL_CLIENT": "-client=0.0.0.0"}
+    assert command("agent", environ=environ)[-3:] == ["-bind", "10.9.9.9", "-client=0.0.0.0"]
+    plan = make_plan(["agent", "-server"], Host({"CONSUL_BIND": "10.9.9.9"}))
+    assert "10.9.9.9" not in plan.command
+    assert plan.warnings == ("CONSUL_BIND has no effect: it must be a whole flag, such as -bind=10.0.0.1",)
+
+
+@pytest.mark.parametrize("line", ["agent -server", "-server", "consul agent -server", "members", "consul members"])
+def test_id_variables_choose_the_user(line):
+    plan = make_plan(line.split(), root_host({"CONSUL_UID": "1234", "CONSUL_GID": "99"}))
+    assert plan.command[:4] == ["setpriv", "--reuid=1234", "--regid=99", "--groups=99"]
+
+
+@pytest.mark.parametrize("line", ["consul agent -server", "members", "sh"])
+def test_other_commands_stay_root_without_id_variables(line):
+    assert make_plan(line.split(), root_host({})).user is None
+
+
+def test_unusable_id_variables_are_reported():
+    with pytest.raises(Failure, match="CONSUL_UID=-1 is neither a number nor a name"):
+        make_plan(["agent"], root_host({"CONSUL_UID": "-1"}))
+    plan = make_plan(["agent", "-server"], Host({"CONSUL_UID": "1234"}))
+    assert plan.warnings == ("CONSUL_UID has no effect, because the container starts as uid 850",)
+
+
+@pytest.mark.parametrize("value", ["", "true"])
+@pytest.mark.parametrize("path", ["/consul/data", "/consul/config/acl.json"])
+def test_without_permission_management_agent_stays_root_only_if_it_must(path, value):
+    host = root_host({"CONSUL_DISABLE_PERM_MGMT": value}, configs={"/consul/config": {"acl.json": "{}"}})
+    plan = make_plan(["agent"], host)
+    assert (plan.user.uid, plan.owned_dirs) == (850, ())
+    host.only_for_root = (path,)
+    assert make_plan(["agent"], host).user is None
+
+
+def test_unread_configuration_is_reported():
+    def warnings(line, configs, **facts):
+        return make_plan(line.split(), Host(configs=configs, **facts)).warnings
+
+    mine = {"acl.json": "{}"}
+    unread = "the files in {0} are not read: to use them, add -config-dir={0}".format
+    assert warnings("-server", {"/consul/config": mine}) == (unread("/consul/config"),)
+    assert warnings("consul agent", {"/consul/config": mine}) == (unread("/consul/config"),)
+    assert warnings("agent", {"/consul/config": mine, "/config": mine}) == (unread("/config"),)
+    moved = {"environ": {"CONSUL_CONFIG_DIR": "/etc/c"}, "files": ("/data/node-id",)}
+    assert warnings("agent -server", {"/etc/c": mine}, **moved) == (unread("/etc/c"),)
+    assert warnings("consul agent -config-file /consul/config/acl.json", {"/consul/config": mine}) == ()
+
+
+@pytest.mark.parametrize(("line", "copies"), [("sh", True), ("validate x", True), ("agent", False), ("-ui", False)])
+def test_environment_config_is_copied_unless_the_agent_gets_it_by_flag(line, copies):
+    assert make_plan(line.split(), Host({"CONSUL_LOCAL_CONFIG": "{}"})).copies_local_config == copies
+    assert not make_plan(line.split(), Host()).copies_local_config
+
+
+@needs_proc
+def test_copy_of_environment_config_is_replaced_and_is_not_the_users_file(tmp_path):
+    write_copy(str(tmp_path), 'datacenter = "old"')
+    write_copy(str(tmp_path), '{"datacenter": "new"}')
+    assert {path.name: path.read_text() for path in tmp_path.glob("local*")} == {"local.json": '{"datacenter": "new"}'}
+    assert RealHost({}).config_texts(str(tmp_path)) == {}
+
+
+def test_copy_of_environment_config_keeps_the_users_local_json(tmp_path):
+    (tmp_path / "local.json").write_text("mine")
+    write_copy(str(tmp_path), "{}")
+    assert [path.read_text() for path in sorted(tmp_path.glob("*.json"))] == ["mine", "{}"]
+    remove_copy(str(tmp_path))
+    assert [path.name for path in tmp_path.iterdir()] == ["local.json"]
