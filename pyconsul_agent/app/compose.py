@@ -22,6 +22,7 @@ from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR, EXIT_REMOVED, EXIT
 from pyconsul_agent.app.files import socket_owner
 from pyconsul_agent.app.host_stats import host_document
 from pyconsul_agent.app.in_process_http import local_api_fetcher, send_request
+from pyconsul_agent.app.ipv6 import with_ipv6_binds
 from pyconsul_agent.app.joins import Joins, missing_servers_error
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
@@ -93,7 +94,7 @@ class Agent:
         *,
         reread: Reread | None = None,
     ) -> None:
-        env = _agent_env(options, env)
+        env = with_ipv6_binds(options, _agent_env(options, env), logs.logger())
         self.options = self._startup_options = options
         self._env = env
         self._issued_certificate: IssuedCertificate | None = None
