@@ -13,8 +13,8 @@ from collections.abc import Mapping
 from contextlib import ExitStack
 from typing import Protocol
 
-from pyconsul_agent.agent.outgoing.proxies import Proxies
-from pyconsul_agent.agent.outgoing.request import BadRequest, Request, encode_request, follow_redirect
+from pyconsul_agent.agent.outgoing.proxies import SOCKS_SCHEMES, Proxies
+from pyconsul_agent.agent.outgoing.request import BadRequest, HTTP1Required, Request, encode_request, follow_redirect
 from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
 from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
 from pyconsul_agent.agent.outgoing.url import URL, BadURL
@@ -25,7 +25,7 @@ from pyconsul_agent.env.timeouts import timeout_at
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.redaction import redacted_url
 
 REDIRECTS_MAX = 10
@@ -88,7 +88,11 @@ class Client:
         try:
             for _ in range(REDIRECTS_MAX):
                 current_url = request.url
-                response, reader = await self._exchange(request, body, connection, end)
+                try:
+                    response, reader = await self._exchange(request, body, connection, end)
+                except HTTP1Required:  # compat: Consul fails the check. IIS does this for some kinds of authentication
+                    connection.close()
+                    response, reader = await self._exchange(replace(request, needs_http1=True), body, connection, end)
                 if not response.location:
                     break
                 connection.close()
@@ -107,7 +111,7 @@ class Client:
         """Send one request and read its status and headers. Raises NetError, BadURL, BadRequest or DecodeError."""
         url = request.parsed_url
         proxy = None if request.unix_path else self._proxies.for_url(url)
-        uses_tunnel = proxy is not None and (url.scheme == "https" or proxy.scheme == "socks5")
+        uses_tunnel = proxy is not None and (url.scheme == "https" or proxy.scheme in SOCKS_SCHEMES)
         request_bytes = request.encoded if proxy is None or uses_tunnel else encode_request(request, proxy)
         stream = await self._connect(request, url, proxy, end)
         reader: ResponseReader
@@ -156,7 +160,8 @@ class Client:
     async def _tls_for_host(self, request: Request, host: str, *, is_proxy: bool = False) -> tuple[ssl.SSLContext, str]:
         """Return the TLS context for `host`, and the server name to expect."""
         rules = self._tls.now.checks
-        protocols = ("h2", "http/1.1") if request.is_check and not is_proxy else ("http/1.1",)
+        offers_http2 = request.is_check and not request.needs_http1 and not is_proxy
+        protocols = ("h2", "http/1.1") if offers_http2 else ("http/1.1",)
         context = await rules.cached_context(
             self._blocking, *protocols, verify=not request.skip_verify, is_check=request.is_check
         )
@@ -164,7 +169,7 @@ class Client:
 
     async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
         """Open a tunnel through a proxy, and start TLS for an https URL. Raises NetError, DecodeError or OSError."""
-        if proxy.scheme == "socks5":
+        if proxy.scheme in SOCKS_SCHEMES:
             await open_socks_tunnel(stream, proxy, url)
         else:
             await _open_http_tunnel(stream, proxy, url)

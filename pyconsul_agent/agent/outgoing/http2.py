@@ -11,9 +11,10 @@ import h2.config
 import h2.connection
 import h2.events
 import h2.exceptions
+from h2.errors import ErrorCodes
 from h2.settings import SettingCodes, Settings
 
-from pyconsul_agent.agent.outgoing.request import Request, request_headers
+from pyconsul_agent.agent.outgoing.request import HTTP1Required, Request, request_headers
 from pyconsul_agent.env.net_errors import error_text
 from pyconsul_agent.errors import ConnectionLost
 
@@ -71,7 +72,7 @@ class HTTP2Client:
             last, error_code = struct.unpack_from(">II", frame.ljust(GOAWAY_BYTES, b"\0"), FRAME_HEADER_BYTES)
             self.last_stream_id = last & 0x7FFFFFFF
             if error_code:
-                raise ConnectionLost(f"http2: server sent GOAWAY and closed the connection; ErrCode={error_code}")
+                raise _failure(error_code, f"http2: server sent GOAWAY and closed the connection; ErrCode={error_code}")
             return []
         try:
             return self.h2.receive_data(frame)
@@ -150,10 +151,17 @@ class HTTP2Exchange:
             return event.data
         if isinstance(event, h2.events.StreamReset):
             reason = getattr(event.error_code, "name", event.error_code)
-            raise ConnectionLost(f"stream error: stream ID {self._stream}; {reason}")
+            raise _failure(event.error_code, f"stream error: stream ID {self._stream}; {reason}")
         if isinstance(event, h2.events.StreamEnded):
             self._has_ended = True
         return b""
+
+
+def _failure(error_code: int | None, message: str) -> ConnectionLost:
+    """Return the exception for an error code that the server sent."""
+    if error_code == ErrorCodes.HTTP_1_1_REQUIRED:
+        return HTTP1Required(message)
+    return ConnectionLost(message)
 
 
 def _as_http1_head(fields: Iterable[tuple[bytes, bytes]]) -> bytes:

@@ -12,7 +12,9 @@ from collections.abc import Mapping
 
 from pyconsul_agent.agent.outgoing.url import DEFAULT_PORTS, URL, parse
 
-PROXY_PORTS = {**DEFAULT_PORTS, "socks5": 1080}
+SOCKS_SCHEMES = ("socks5", "socks5h")
+"""With both schemes the proxy resolves the host name, as in Go."""
+PROXY_PORTS = {**DEFAULT_PORTS, **dict.fromkeys(SOCKS_SCHEMES, 1080)}
 
 
 class Proxies:

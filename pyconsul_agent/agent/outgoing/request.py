@@ -7,6 +7,7 @@ from urllib.parse import urlsplit
 
 from pyconsul_agent import patterns
 from pyconsul_agent.agent.outgoing.url import URL, parse
+from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct
 
@@ -19,6 +20,10 @@ _SECRET_HEADERS = {"authorization", "cookie", "www-authenticate"}
 
 class BadRequest(ValueError):
     """The request cannot be sent as intended. The message gives the reason."""
+
+
+class HTTP1Required(ConnectionLost):
+    """The server chose HTTP/2 in the handshake, and then asked for this request in HTTP/1.1."""
 
 
 class Request(GoStruct, dict=True):
@@ -39,6 +44,8 @@ class Request(GoStruct, dict=True):
     """A Unix socket to connect to instead of the URL's host."""
     is_check: bool = False
     """Whether to offer HTTP/2 and older cipher suites too, as Consul's checks do."""
+    needs_http1: bool = False
+    """Whether the server has refused to serve this request over HTTP/2."""
 
     @cached_property
     def parsed_url(self) -> URL:

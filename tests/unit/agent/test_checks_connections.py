@@ -53,6 +53,8 @@ async def http2(reader, writer):
                 connection.acknowledge_received_data(len(event.data), 1)
             elif isinstance(event, h2.events.StreamEnded) and path == b"/reset":
                 connection.reset_stream(1, 2)
+            elif isinstance(event, h2.events.StreamEnded) and path == b"/http1":
+                connection.reset_stream(1, 13)  # HTTP_1_1_REQUIRED
             elif isinstance(event, h2.events.StreamEnded):
                 body = b"%b %d" % (headers[b":authority"], length)
                 connection.send_headers(1, RESPONSES.get(path, [(":status", "200")]))
@@ -104,6 +106,15 @@ def test_https_check_speaks_http2(path, body_bytes, status, ending):
     result = run_check(http2, context, "https://{}" + path, method="POST", body="x" * body_bytes, header=header)
     assert result.status == status
     assert result.output.endswith(ending)
+
+
+def test_https_check_falls_back_if_the_server_requires_http1():
+    async def server(reader, writer):
+        is_http2 = writer.get_extra_info("ssl_object").selected_alpn_protocol() == "h2"
+        await (http2 if is_http2 else http1)(reader, writer)
+
+    result = run_check(server, MATERIAL.server(verify=False, alpn=("h2", "http/1.1")), "https://{}/http1")
+    assert result.status == "passing"
 
 
 def test_h2ping_needs_no_alpn():
@@ -165,7 +176,8 @@ def test_check_goes_through_an_https_proxy():
 
 
 @pytest.mark.parametrize(("failure", "text"), [(0, "200 OK"), (5, "socks connect: connection refused")])
-def test_check_goes_through_a_socks_proxy(failure, text):
+@pytest.mark.parametrize("scheme", ["socks5", "socks5h"])
+def test_check_goes_through_a_socks_proxy(scheme, failure, text):
     async def proxy(reader, writer):
         for request, reply in (
             (b"\5\2\0\2", b"\5\2"),
@@ -177,7 +189,7 @@ def test_check_goes_through_a_socks_proxy(failure, text):
         if not failure:
             await http1(reader, writer)
 
-    assert text in run_check(proxy, None, "http://web.example/", proxy="socks5://me:a%3Ab@{}").output
+    assert text in run_check(proxy, None, "http://web.example/", proxy=scheme + "://me:a%3Ab@{}").output
 
 
 def test_silent_addresses_do_not_delay_the_other_family(monkeypatch):
