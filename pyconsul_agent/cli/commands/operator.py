@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
@@ -19,13 +20,29 @@ def run_list_peers(context: Context, arguments: Sequence[str]) -> int:
         context.print_json(servers)
         return 0
     rows = [["Node", "ID", "Address", "State", "Voter", "RaftProtocol"]]
+    shows_lag = any("LastIndex" in server for server in servers)  # servers report it from Consul 1.16 on
+    if shows_lag:
+        rows[0] += ["Commit Index", "Trails Leader By"]
     for server in servers:
         state = "leader" if server["Leader"] else "follower"
         voter = "true" if server["Voter"] else "false"
         protocol = server.get("ProtocolVersion") or "<=1"
-        rows.append([server["Node"], server["ID"], server["Address"], state, voter, protocol])
+        row = [server["Node"], server["ID"], server["Address"], state, voter, protocol]
+        if shows_lag:
+            row += [str(server.get("LastIndex", 0)), _format_lag(server, servers)]
+        rows.append(row)
     context.print_line(columnize(rows))
     return 0
+
+
+def _format_lag(server: Mapping[str, Any], servers: Sequence[Mapping[str, Any]]) -> str:
+    """Return how many log entries a server trails the leader by, or "-" for the leader and without one."""
+    leader = next((candidate for candidate in servers if candidate["Leader"]), None)
+    if leader is None or leader is server:
+        return "-"
+    # The servers are polled at slightly different times, so a follower can seem to be ahead.
+    lag = max(leader.get("LastIndex", 0) - server.get("LastIndex", 0), 0)
+    return "1 commit" if lag == 1 else f"{lag} commits"
 
 
 def run_remove_peer(context: Context, arguments: Sequence[str]) -> int:

@@ -549,3 +549,14 @@ def test_status_reports_that_token_check_requires_leader():
     code, out, err, _ = run_command(["status", "-token=secret"], lambda *_: (500, b"No cluster leader"))
     assert (code, err) == (1, "")
     assert "This agent has no leader" in out and "the token cannot be checked without a leader" in out
+
+
+def test_list_peers_shows_lag_if_the_servers_report_their_indexes():
+    def peer(name, index):
+        return {"Node": name, "ID": name, "Address": "a", "Leader": name == "s1", "Voter": True, "LastIndex": index}
+
+    reply = {"Servers": [peer("s1", 10), peer("s2", 9), peer("s3", 3), peer("s4", 11)]}
+    header, *rows = run_command(["operator", "raft", "list-peers"], lambda *_: (200, reply))[1].splitlines()
+    assert header.endswith("RaftProtocol  Commit Index  Trails Leader By")
+    lags = [" ".join(row.split()[6:]) for row in rows]
+    assert lags == ["10 -", "9 1 commit", "3 7 commits", "11 0 commits"]
