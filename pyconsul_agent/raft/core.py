@@ -601,17 +601,14 @@ class Raft:
         """Return for how long this follower has been missing entries that the leader has committed, or 0."""
         return follower.behind_s(self._s, now)
 
-    def follower_contact_age_s(self, now: float) -> float | None:
-        """Return the longest time, in seconds, since this leader heard from a voter. Used only for metrics.
-
-        Voters that have been silent for longer than the leader lease timeout are ignored. Returns None if no voter
-        remains, or if this server is not the leader.
-        """
+    def overdue_responses_s(self, now: float) -> dict[str, float]:
+        """Return for how long each voter has been silent beyond the heartbeat interval. Used only for metrics."""
         s = self._s
         if s.role is not Role.LEADER:
-            return None
-        contact_ages_s = [now - s.peers[server.id].contact for server in s.current_voters() if server.id in s.peers]
-        return max((age_s for age_s in contact_ages_s if age_s <= s.config.leader_lease_timeout_s), default=None)
+            return {}
+        interval_s = replication.heartbeat_interval_s(s)
+        voter_ids = [server.id for server in s.current_voters() if server.id in s.peers]
+        return {voter_id: max(now - s.peers[voter_id].contact - interval_s, 0.0) for voter_id in voter_ids}
 
     @property
     def is_transferring(self) -> bool:

@@ -187,10 +187,15 @@ def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> 
     peer.heartbeat_at = _next_heartbeat_round(s, now)
 
 
+def heartbeat_interval_s(s: State) -> float:
+    """Return the time between two rounds of heartbeats."""
+    return min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10)
+
+
 def _next_heartbeat_round(s: State, now: float) -> float:
     """Return the time of the next round of heartbeats. All peers share it, so that the leader wakes up only once."""
     if now >= s.heartbeat_round_at:
-        s.heartbeat_round_at = now + min(HEARTBEAT_S, s.config.heartbeat_timeout_s / 10)
+        s.heartbeat_round_at = now + heartbeat_interval_s(s)
     return s.heartbeat_round_at
 
 

@@ -5,6 +5,8 @@ Durations are passed in seconds. The number of distinct peer and operation label
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.telemetry.registry import Registry, Series
 
@@ -78,7 +80,9 @@ class RaftMeter:
         self.barriers = registry.counter("raft.barrier")
         self.verified = registry.counter("raft.verify_leader")
         self.commit_time = registry.samples("raft.commitTime")
-        self.last_contact = registry.samples("raft.leader.lastContact")
+        self.last_restore_s: float | None = None
+        self._round_trips_s: dict[str, float] = {}
+        self._last_contact = registry.samples("raft.leader.lastContact")
         self._dispatch_samples = registry.samples("raft.leader.dispatchLog")
         self._store_logs_samples = registry.samples("raft.rpc.appendEntries.storeLogs")
         self._request_series: dict[str, Series] = {}
@@ -115,10 +119,24 @@ class RaftMeter:
         peer_series[0].add(seconds * 1000)
         if entries:
             peer_series[1].add(entries)
+        if kind == "heartbeat":
+            self._round_trips_s[peer] = seconds
+
+    def record_contacts(self, overdue_s_by_peer: Mapping[str, float]) -> None:
+        """Record how long the leader waits for each voter: its last round trip, or for how long a response is overdue.
+
+        The plain time since the last response would mostly show the heartbeat interval, which is longer than Consul's
+        100 ms between requests.
+        """
+        self._round_trips_s = {peer: self._round_trips_s.get(peer, 0.0) for peer in overdue_s_by_peer}
+        for peer, overdue_s in overdue_s_by_peer.items():
+            self._last_contact.add(max(overdue_s, self._round_trips_s[peer]) * 1000)
 
     def record_duration(self, name: str, seconds: float) -> None:
         """Record the duration of an infrequent operation, such as `raft.snapshot.persist`."""
         self._registry.sample(name, seconds * 1000)
+        if name == "raft.fsm.restore":
+            self.last_restore_s = seconds
 
     def record_restore(self) -> None:
         """Count a restore of a user's snapshot."""

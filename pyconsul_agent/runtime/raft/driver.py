@@ -523,9 +523,7 @@ class RaftNode(RaftStatus):
     def _measure_contact(self, now: float) -> None:
         """Record the follower contact metric, and schedule the next sample in half a leader lease timeout."""
         self._contact_sample_due = now + self._config.leader_lease_timeout_s / 2
-        contact_age_s = self._raft.follower_contact_age_s(now)
-        if contact_age_s is not None:
-            self._meter.last_contact.add(contact_age_s * 1000)
+        self._meter.record_contacts(self._raft.overdue_responses_s(now))
 
     def _process_ready(self, ready: Ready) -> None:
         self._send(ready.before_sync)
