@@ -38,6 +38,13 @@ class LeaderPosition(GoStruct):
     commit_index: int = wire("Committed", default=0)
 
 
+class AutopilotSummary(GoStruct):
+    """A leader's evaluation of the servers, which the other servers export as their own gauges."""
+
+    is_healthy: bool = wire("Healthy", default=False)
+    failure_tolerance: int = wire("Tolerance", default=0)
+
+
 class Report(GoStruct):
     """A request for an agent's findings, or the response. `stamp` is the requester's monotonic time, and is echoed."""
 
@@ -61,6 +68,8 @@ class Report(GoStruct):
     """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
     position: LeaderPosition | None = newer_field("Position", default=None)
     """Sent only by a leader that has committed an entry of its term. Earlier releases omit it."""
+    autopilot: AutopilotSummary | None = newer_field("Autopilot", default=None)
+    """Sent only by a leader that has evaluated the servers. Earlier releases omit it."""
 
 
 class Peer(Record, kw_only=True):
@@ -162,6 +171,8 @@ class ServerObservations(Record, kw_only=True):
     position: LeaderPosition | None = None
     judged: tuple[EvaluatedServer, ...] = ()
     """The leader's view of the servers. Empty unless this server is the leader and has polled them."""
+    is_healthy: bool = False
+    """Whether this leader's autopilot considers all servers healthy."""
     expected_servers: int = 0
     replaced_servers: frozenset[str] = frozenset()
     """The servers that have left, and whose places others have taken."""

@@ -20,7 +20,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.member import Member
-from pyconsul_agent.structs.observations import LeaderPosition, Report, ReportedFault
+from pyconsul_agent.structs.observations import AutopilotSummary, LeaderPosition, Report, ReportedFault
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.gossip import Address
 
@@ -82,6 +82,7 @@ class Reports:
         *,
         is_leader: bool,
         position: LeaderPosition | None = None,
+        autopilot: AutopilotSummary | None = None,
         acls: str = "",
         notifications: str = "",
         certificate_ends: int = 0,
@@ -100,6 +101,7 @@ class Reports:
             is_answer=True,
             leads=is_leader,
             position=position,
+            autopilot=autopilot,
             acls=acls,
             notifications=notifications,
             faults=tuple(faults),

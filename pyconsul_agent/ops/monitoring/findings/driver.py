@@ -39,6 +39,7 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.observations import (
     ACLS_OFF,
+    AutopilotSummary,
     BackupStatus,
     BrokenLink,
     Observations,
@@ -276,10 +277,16 @@ class Findings:
         enrollment = self._sources.enrollment
         if position and enrollment:
             position = replace(position, recovery=enrollment.last_recovery)
+        autopilot = None
+        if observations.server.failure_tolerance is not None:
+            autopilot = AutopilotSummary(
+                is_healthy=observations.server.is_healthy, failure_tolerance=observations.server.failure_tolerance
+            )
         self._node.reports.publish(
             self._tracker.reported_faults,
             is_leader=observations.server.leads,
             position=position,
+            autopilot=autopilot,
             acls=observations.acls,
             notifications=observations.notification_settings,
             certificate_ends=self._certificates.issued_expires_at(),
