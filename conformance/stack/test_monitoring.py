@@ -1,9 +1,11 @@
 """A real Prometheus, set up by the monitoring page with the files of examples/monitoring.
 
 It must be silent about a healthy cluster, follow a new CA, and fire for a killed server and for a lost quorum.
+So must the rules from Consul's telemetry page.
 Its counters must stay right through an idle period and a rolling restart.
 """
 
+import json
 import shutil
 import sys
 import time
@@ -22,6 +24,18 @@ pytestmark = pytest.mark.long
 FIRES_S = 240.0
 IDLE_S = 100.0
 """Longer than the page's `prometheus_retention_time` and two scrapes."""
+KEY_METRIC_RULES = {
+    "Unhealthy": "consul_autopilot_healthy == 0",
+    "SlowContact": 'consul_raft_leader_lastContact{quantile="0.9"} > 200',
+    "Elections": "increase(consul_raft_state_candidate[1m]) > 0",
+    "Leaderless": "sum(consul_server_isLeader) == 0",
+    "RootExpires": "consul_mesh_active_root_ca_expiry < 30 * 86400",
+    "Memory": "consul_runtime_sys_bytes > 2 * process_resident_memory_bytes",
+    "Collections": "delta(consul_runtime_total_gc_pause_ns[1m]) > 2e9",
+    "RateLimited": "increase(consul_client_rpc_exceeded[1m]) > 0",
+    "FailedCalls": "increase(consul_client_rpc_failed[1m]) > 0",
+}
+"""What Consul's telemetry page says to look for. `Memory` stands in for the comparison with the machine's memory."""
 
 
 @pytest.fixture
@@ -70,10 +84,13 @@ class Prometheus:
         )
 
 
-def start_prometheus(cluster):
+def start_prometheus(cluster, extra_rules=()):
     path, host = debian11("prometheus", "usr/bin/prometheus"), cluster.client
     for name in ("prometheus.yml", "alerts.yml"):
         shutil.copy(ROOT / "examples" / "monitoring" / name, cluster.lan.folder)
+    with (cluster.lan.folder / "alerts.yml").open("a") as alerts:
+        for name, expression in extra_rules:
+            alerts.write(f"      - {json.dumps({'alert': name, 'expr': expression})}\n")
     # What the packages of both would have made.
     host.run("mkdir -p /etc/prometheus; for name in pyconsul prometheus; do id $name || useradd -rU $name; done")
     flags = ("--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/var/lib/prometheus")
@@ -90,7 +107,7 @@ def start_prometheus(cluster):
 
 
 def test_prometheus_scrapes_and_alerts_across_ca_rotation(enrolled):
-    prometheus, host = start_prometheus(enrolled), enrolled.client
+    prometheus, host = start_prometheus(enrolled, KEY_METRIC_RULES.items()), enrolled.client
     targets = {f"https://{server.address}:8501" for server in enrolled.servers}
     wait_for(lambda: prometheus.last_scrapes().keys() == targets, "three targets", timeout_s=FIRES_S)
     assert host.path("/var/lib/pyconsul-ca/ca.pem").stat().st_mode & 0o777 == 0o644
@@ -105,14 +122,22 @@ def test_prometheus_scrapes_and_alerts_across_ca_rotation(enrolled):
         return prometheus.alerts("pending", "firing")
 
     wait_for(lambda: not troubles(), "a healthy cluster has no alert", timeout_s=FIRES_S, detail=troubles)
+    prometheus.wait_for_new_scrapes()
+    assert not prometheus.alerts("firing")
+    assert list(prometheus.query("consul_autopilot_healthy").values()) == [1, 1, 1]
+    assert len(prometheus.query("process_open_fds < process_max_fds")) == 3
     enrolled.leader().power_off()
     wait_for(lambda: "ConsulServerDown" in prometheus.alerts("firing"), "a killed server fires", timeout_s=FIRES_S)
     assert "ConsulNoLeader" not in prometheus.alerts("firing"), "two servers have a leader"
+    revealing = {"Unhealthy", "SlowContact"}
+    wait_for(lambda: revealing <= prometheus.alerts("firing"), "Consul's rules", timeout_s=FIRES_S, detail=troubles)
     next(
         candidate for candidate in enrolled.servers if candidate.is_on and candidate is not enrolled.leader()
     ).power_off()
     wait_for(lambda: "ConsulNoLeader" in prometheus.alerts("firing"), "a lost quorum fires", timeout_s=FIRES_S)
     assert "ConsulServerDown" in prometheus.alerts("firing"), "the servers are still missed"
+    assert {"Unhealthy", "Leaderless"} <= prometheus.alerts("firing")
+    assert "ConsulNoFailureTolerance" not in troubles(), "a lost quorum is one cause"
 
 
 def since(start):

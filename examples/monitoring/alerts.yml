@@ -33,8 +33,9 @@ groups:
         expr: absent(consul_server_isLeader{job="consul"} == 1)
         for: 30s
         annotations: {summary: "The cluster has no leader: writes will fail until a quorum of servers is back"}
+      # Servers without a leader report 0 too, which ConsulNoLeader covers.
       - alert: ConsulNoFailureTolerance
-        expr: max(consul_autopilot_failure_tolerance) == 0
+        expr: max(consul_autopilot_failure_tolerance and consul_server_isLeader == 1) == 0
         for: 5m
         annotations: {summary: "The cluster will lose quorum if one more server fails"}
       - alert: ConsulElections

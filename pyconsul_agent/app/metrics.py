@@ -91,6 +91,12 @@ class Metrics:
         for interval in self.registry.completed(0)[-1:]:
             self.instruments.recorder.add(interval, name or diagnosis.leader, diagnosis.term)
 
+    def prometheus(self) -> str:
+        """Return the registry's metrics, and the current standard process metrics, in Prometheus's text format."""
+        from pyconsul_agent.telemetry.prometheus import render_process
+
+        return self.registry.prometheus() + render_process(self._env.host.resources())
+
     def history(self) -> MetricsHistory:
         """Return the last hour of the metrics that the web interface plots."""
         return self.instruments.recorder.history()
@@ -100,7 +106,7 @@ class Metrics:
         registry.replace_gauges(list(gauges()))
         process_stats = self._env.host.process()
         registry.gauge("runtime.alloc_bytes", process_stats.resident_bytes)
-        registry.gauge("runtime.sys_bytes", process_stats.virtual_bytes)
+        registry.gauge("runtime.sys_bytes", process_stats.resident_bytes)
         registry.gauge("runtime.num_goroutines", process_stats.tasks)
         registry.gauge("runtime.heap_objects", process_stats.heap_objects)
         registry.gauge("runtime.malloc_count", process_stats.heap_objects + process_stats.freed_objects)

@@ -281,7 +281,6 @@ class ProcessStats(Record):
     """Statistics of this process. `heap_objects` counts allocator blocks; `tasks` counts asyncio tasks."""
 
     resident_bytes: int = 0
-    virtual_bytes: int = 0
     heap_objects: int = 0
     freed_objects: int = 0
     gc_runs: int = 0
@@ -297,6 +296,9 @@ class Host(Protocol):
     def process(self) -> ProcessStats:
         """Return the current statistics of this process. This call is cheap."""
 
+    def resources(self) -> dict[str, float]:
+        """Return the known values of Prometheus's standard process metrics, by name without `process_`."""
+
     def can_accept_clients(self) -> bool:
         """Return whether enough file descriptors are free to accept more clients."""
 
@@ -309,6 +311,9 @@ class NoHost:
 
     def process(self) -> ProcessStats:
         return ProcessStats()
+
+    def resources(self) -> dict[str, float]:
+        return {}
 
     def can_accept_clients(self) -> bool:
         return True

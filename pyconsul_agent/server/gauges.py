@@ -6,12 +6,17 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Protocol
 
+from pyconsul_agent.server.ca_lifetimes import validity_periods
+from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
 from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.observations import AutopilotSummary
+
+LEADER_REPORT_VALID_S = 60.0
 
 
 class RaftGaugeSource(Protocol):
@@ -36,7 +41,6 @@ class ServerGauges:
         raft: RaftGaugeSource,
         store: Callable[[], Store],
         members: Callable[[], Iterable[Member]],
-        server_states: Callable[[], Mapping[str, ServerState]],
         session_count: Callable[[], int],
         *,
         datacenter: str,
@@ -48,7 +52,6 @@ class ServerGauges:
         self._raft = raft
         self._store = store
         self._members = members
-        self._server_states = server_states
         self._sessions = session_count
         self._datacenter = datacenter
         self._last_commit_index = 0
@@ -87,10 +90,6 @@ class ServerGauges:
         self._last_commit_index = raft.commit_index
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
-        server_states = self._server_states() if raft.is_leader else {}
-        if server_states:
-            yield "autopilot.healthy", float(all_healthy(server_states)), {}
-            yield "autopilot.failure_tolerance", failure_tolerance(server_states.values()), {}
         if raft.is_leader:
             yield "session_ttl.active", self._sessions(), {}
 
@@ -103,3 +102,35 @@ class ServerGauges:
         yield "state.kv_entries", len(tables.kvs), labels
         for kind, count in sorted(Counter(entry_kind(entry) for entry in tables.config_entries.scan()).items()):
             yield "state.config_entries", count, {**labels, "kind": kind}
+
+
+def cluster_gauges(core: Core, server_states: Mapping[str, ServerState]) -> Iterator[Gauge]:
+    """Yield the gauges that exist only while their values are known: autopilot's, the CA's and the last restore's."""
+    if (summary := _autopilot_summary(core, server_states)) is not None:
+        yield "autopilot.healthy", float(summary.is_healthy), {}
+        yield "autopilot.failure_tolerance", summary.failure_tolerance, {}
+    if (restore_s := core.meters.raft.last_restore_s) is not None:
+        yield "raft.fsm.lastRestoreDuration", restore_s * 1000, {}
+    if core.raft.is_leader and (periods := validity_periods(core.store)):
+        now_s = core.env.clock.wall_ns() / 1e9
+        _, root_ends = periods["root"]
+        _, signer_ends = periods.get("intermediate", periods["root"])
+        yield "mesh.active-root-ca.expiry", round(root_ends - now_s), {}
+        yield "mesh.active-signing-ca.expiry", round(signer_ends - now_s), {}
+
+
+def _autopilot_summary(core: Core, server_states: Mapping[str, ServerState]) -> AutopilotSummary | None:
+    """Return the leader's evaluation of the servers, or None if it is unknown. Without a leader, none is healthy."""
+    if core.raft.is_leader:
+        if not server_states:
+            return None
+        return AutopilotSummary(
+            is_healthy=all_healthy(server_states), failure_tolerance=failure_tolerance(server_states.values())
+        )
+    if not core.raft.leader_id:
+        return AutopilotSummary(is_healthy=False, failure_tolerance=0)
+    leader = core.directory.by_id(core.raft.leader_id)
+    received = None if leader is None else core.lan.reports.received.get(leader.name)
+    if received is None or core.env.clock.monotonic() - received.report.stamp > LEADER_REPORT_VALID_S:
+        return None
+    return received.report.autopilot

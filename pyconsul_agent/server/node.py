@@ -40,7 +40,7 @@ from pyconsul_agent.server.diagnosis import LeaderWatch, collect_inputs
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
 from pyconsul_agent.server.forward import Forwarder
-from pyconsul_agent.server.gauges import ServerGauges
+from pyconsul_agent.server.gauges import ServerGauges, cluster_gauges
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.server_health import ServerState, states_if_fresh
@@ -222,11 +222,15 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             core.raft,
             lambda: core.store,
             core.lan.members,
-            self._server_states,
             lambda: len(session_timers),
             datacenter=core.config.datacenter,
             journal=core.history.journal,
-            extra_gauges=lambda: (*self.peering.gauges(), *self.monitoring.gauges(), *self._quota.gauges()),
+            extra_gauges=lambda: (
+                *cluster_gauges(core, self._server_states()),
+                *self.peering.gauges(),
+                *self.monitoring.gauges(),
+                *self._quota.gauges(),
+            ),
         )
 
     def _make_leader_watch(self, core: Core, divergence_watch: DivergenceWatch) -> LeaderWatch:

@@ -8,7 +8,16 @@ from __future__ import annotations
 
 from pyconsul_agent.telemetry.registry import DeclaredMetric
 
-METRICS_WITHOUT_DEFAULT = frozenset({"autopilot.failure_tolerance", "autopilot.healthy", "backup.age_seconds"})
+METRICS_WITHOUT_DEFAULT = frozenset(
+    {
+        "autopilot.failure_tolerance",
+        "autopilot.healthy",
+        "backup.age_seconds",
+        "mesh.active-root-ca.expiry",
+        "mesh.active-signing-ca.expiry",
+        "raft.fsm.lastRestoreDuration",
+    }
+)
 
 
 def _declare_all(kind: str, *rows: tuple[str, str]) -> tuple[DeclaredMetric, ...]:
@@ -36,9 +45,12 @@ GAUGES = _declare_all(
     ),
     (
         "autopilot.failure_tolerance",
-        "number of voters that can fail, in any combination, without stopping writes; reported by the leader",
+        "number of voters that can fail, in any combination, without stopping writes; reported by servers",
     ),
-    ("autopilot.healthy", "1 if all servers are storing the Raft log and can reach each other; reported by the leader"),
+    (
+        "autopilot.healthy",
+        "1 if there is a leader, and all servers store its log and reach each other; reported by servers",
+    ),
     (
         "backup.age_seconds",
         "age of the newest verified backup; reported by enrolled servers that have a backup; pyconsul only",
@@ -48,10 +60,16 @@ GAUGES = _declare_all(
     ("history.reach", "age of the oldest change in the journal, in seconds; reported by servers"),
     ("history.value_bytes", "size of the values in the journal; reported by servers"),
     ("memberlist.health.score", "this agent's gossip health score in the LAN pool; 0 is best"),
+    ("mesh.active-root-ca.expiry", "seconds until the Connect CA's root expires; reported by the leader"),
+    (
+        "mesh.active-signing-ca.expiry",
+        "seconds until the certificate that signs leaves expires; reported by the leader",
+    ),
     ("quota.limit_bytes", "size of the state at which new data is refused, or 0 without a quota; reported by servers"),
     ("quota.state_bytes", "size of the state, as the storage quota counts it; reported by servers"),
     ("raft.applied_index", "index of the last applied Raft log entry"),
     ("raft.commitNumLogs", "number of Raft log entries committed since the previous interval"),
+    ("raft.fsm.lastRestoreDuration", "time that this server last needed to load a snapshot, in ms"),
     ("raft.last_index", "index of the last Raft log entry"),
     ("raft.leader.dispatchNumLogs", "number of entries in the last Raft log write; reported by the leader"),
     ("raft.peers", "number of servers in the raft configuration"),
@@ -62,7 +80,7 @@ GAUGES = _declare_all(
     ("runtime.heap_objects", "number of container objects tracked by the garbage collector"),
     ("runtime.malloc_count", "total container objects, freed and live"),
     ("runtime.num_goroutines", "number of asyncio tasks"),
-    ("runtime.sys_bytes", "virtual memory size of the process"),
+    ("runtime.sys_bytes", "memory that the process has obtained from the system, which is its resident memory"),
     ("runtime.total_gc_pause_ns", "time spent in the garbage collector"),
     ("runtime.total_gc_runs", "number of garbage collector runs"),
     ("runtime.watchers", "number of reads that are watching the state store for changes; pyconsul only"),
@@ -165,7 +183,10 @@ SAMPLES = _declare_all(
     ("raft.fsm.restore", "time to rebuild the state from a snapshot, in ms"),
     ("raft.fsm.snapshot", "time to capture the state for a snapshot, in ms"),
     ("raft.leader.dispatchLog", "time for the leader to write entries to disk, in ms"),
-    ("raft.leader.lastContact", "longest time since the leader last heard from a voter, in ms"),
+    (
+        "raft.leader.lastContact",
+        "time that the leader waits for each voter's response, in ms; rises while one does not respond",
+    ),
     ("raft.replication.appendEntries.rpc", "time for a peer to acknowledge entries, in ms (label: peer_id)"),
     ("raft.replication.heartbeat", "time for a peer to acknowledge a heartbeat, in ms (label: peer_id)"),
     ("raft.replication.installSnapshot", "time for a peer to install a snapshot, in ms (label: peer_id)"),

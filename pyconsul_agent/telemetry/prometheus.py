@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES
@@ -11,6 +11,16 @@ from pyconsul_agent.telemetry.quantiles import QUANTILES
 Labels = tuple[tuple[str, str], ...]
 EXPONENT_MIN, EXPONENT_END = -4, 6
 """The range of decimal exponents outside which Go switches to scientific notation."""
+PROCESS_METRICS = {
+    "cpu_seconds_total": ("counter", "processor time of the process, in seconds"),
+    "max_fds": ("gauge", "limit on open file descriptors"),
+    "open_fds": ("gauge", "number of open file descriptors"),
+    "resident_memory_bytes": ("gauge", "resident memory of the process"),
+    "start_time_seconds": ("gauge", "Unix time at which the process started"),
+    "virtual_memory_bytes": ("gauge", "size of the address space of the process"),
+    "virtual_memory_max_bytes": ("gauge", "limit on the size of the address space"),
+}
+"""The kind and help text of Prometheus's standard metrics, by name without `process_`."""
 
 
 class Family(MutableRecord):
@@ -46,6 +56,16 @@ def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: 
 def render_page(families: Iterable[tuple[str, Family]]) -> str:
     """Return the metrics page. A family without series is shown with empty values."""
     return "".join(_render_family(name, family) for name, family in families)
+
+
+def render_process(values: Mapping[str, float]) -> str:
+    """Return the standard process metrics that have a value. Prefixes and filters do not apply, as in Consul."""
+    families = []
+    for suffix, (kind, help_text) in PROCESS_METRICS.items():
+        if suffix in values:
+            name = f"process_{suffix}"
+            families.append((name, Family(kind, help_text, [value_line(name, (), values[suffix])])))
+    return render_page(families)
 
 
 def _render_family(name: str, family: Family) -> str:

@@ -24,6 +24,9 @@ class Metrics(Protocol):
     @property
     def registry(self) -> Registry: ...
 
+    def prometheus(self) -> str:
+        """Return all metrics in Prometheus's text format."""
+
     def history(self) -> MetricsHistory:
         """Return the last hour of the metrics that the web interface plots."""
 
@@ -72,7 +75,7 @@ class MetricsEndpoints:
             if self._defaults.presented.complete_empty_answers:
                 return Response(headers={"X-Consul-Reason": PROMETHEUS_OFF_ERROR})
             raise HTTPError(415, PROMETHEUS_OFF_ERROR)
-        return Response(200, registry.prometheus().encode("utf-8", "replace"), PROMETHEUS_CONTENT_TYPE)
+        return Response(200, self._metrics.prometheus().encode("utf-8", "replace"), PROMETHEUS_CONTENT_TYPE)
 
     async def history(self, request: Request) -> Response:
         """Return this agent's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""

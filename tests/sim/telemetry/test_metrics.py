@@ -46,8 +46,9 @@ TESTED_ELSEWHERE = {
     "agent.tls.cert.expiry", "agent.findings", "backup.age_seconds", "health.instances",
     "health.problems", "health.service_down",
     "peering.healthy", "peering.exported_services", "peering.imported_services", "peering.silent_seconds",
+    "mesh.active-root-ca.expiry", "mesh.active-signing-ca.expiry", "raft.fsm.lastRestoreDuration",
 }  # fmt: skip
-"""Proven by their own tests: the first one below, else those of outlets, certificates, findings, backups, peering and
+"""Proven by their own tests: those below, else those of outlets, certificates, findings, backups, peering and
 notifications."""
 
 
@@ -354,3 +355,62 @@ def test_every_metric_is_updated_by_its_event():
     declared = {row.name for row in (*DECLARED_METRICS, *VARIABLE_NAME_METRICS)}
     updated |= simulate(access_control)
     assert declared - updated - EVERYWHERE - TESTED_ELSEWHERE == set()
+
+
+async def scrape(run, node):
+    """Return an agent's Prometheus values, by series without the prefix."""
+    page = (await run.ask(node, "GET", "/v1/agent/metrics?format=prometheus")).body.decode()
+    samples = (line.rsplit(" ", 1) for line in page.splitlines() if not line.startswith("#"))
+    return {series.removeprefix("consul_"): float(value) for series, value in samples}
+
+
+def with_scraped_cluster(scenario, **flags):
+    async def main(world):
+        telemetry = {"prometheus_retention_time": "60s", "disable_hostname": True}
+        run = await Example(world, telemetry=telemetry, **flags).up()
+        await asyncio.sleep(30)
+        await scenario(run, run.cluster.leader.name, run.follower().name)
+        await run.load.close()
+        await run.cluster.stop()
+
+    with World(7) as world:
+        world.run(main(world))
+
+
+@pytest.mark.heavy
+def test_key_metrics_reveal_a_lost_server_and_a_lost_quorum():
+    last_contact = 'raft_leader_lastContact{quantile="0.99"}'
+
+    async def autopilot(run, node):
+        values = await scrape(run, node)
+        return values["autopilot_healthy"], values["autopilot_failure_tolerance"]
+
+    async def scenario(run, leader, follower):
+        assert await autopilot(run, leader) == await autopilot(run, follower) == (1, 1)
+        assert "autopilot_healthy" not in await scrape(run, "client1")
+        assert (await scrape(run, leader))[last_contact] < 50
+        (third,) = set(NODE_NAMES) - {leader, follower, "client1"}
+        run.nodes[third].kill()
+        await asyncio.sleep(30)
+        assert await autopilot(run, leader) == await autopilot(run, follower) == (0, 0)
+        assert (await scrape(run, leader))[last_contact] > 20_000
+        run.nodes[leader].kill()
+        await asyncio.sleep(90)
+        assert await autopilot(run, follower) == (0, 0)
+
+    with_scraped_cluster(scenario, autopilot={"cleanup_dead_servers": False}, performance={"raft_multiplier": 5})
+
+
+@pytest.mark.heavy
+def test_gauges_of_the_ca_and_of_the_last_restore_exist_once_they_are_known():
+    async def scenario(run, leader, follower):
+        values = await scrape(run, leader)
+        assert values["mesh_active_root_ca_expiry"] == pytest.approx(10 * 365 * 86400, rel=0.01)
+        assert values["mesh_active_signing_ca_expiry"] == values["mesh_active_root_ca_expiry"]
+        assert not {"mesh_active_root_ca_expiry", "raft_fsm_lastRestoreDuration"} & set(await scrape(run, follower))
+        archive = (await run.ask(leader, "GET", "/v1/snapshot", b"", 60.0)).body
+        assert (await run.ask(leader, "PUT", "/v1/snapshot", archive, 60.0)).status == 200
+        await asyncio.sleep(120)
+        assert "raft_fsm_lastRestoreDuration" in await scrape(run, follower)
+
+    with_scraped_cluster(scenario, connect={"enabled": True})

@@ -8,8 +8,9 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
 from pyconsul_agent.ops.monitoring.watchdog import Watchdog
 from pyconsul_agent.server.additions import MonitoredParts
+from pyconsul_agent.server.ca_lifetimes import validity_periods
 from pyconsul_agent.server.directory import datacenter_servers
-from pyconsul_agent.server.leader.server_health import ServerState, failure_tolerance, unproven_links
+from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance, unproven_links
 from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.metadata_tables import unreadable_rows
 from pyconsul_agent.server.peering.findings import unknown_peers
@@ -76,6 +77,7 @@ class ServerObserver:
             replaced_servers=frozenset(self._expected_servers.replaced),
             enrolled_servers=self._enrolled_servers() if is_leader else (),
             failure_tolerance=failure_tolerance(states) if states else None,
+            is_healthy=all_healthy(self._server_states()) if is_leader else False,
             broken_links=tuple(_broken_links(states) if is_leader else self._own_broken_links()),
             commit_stalled_s=commits.stopwatch.stalled_s(now) if is_leader else 0.0,
             commit_slow_s=commits.stopwatch.slow_s(now) if is_leader else 0.0,
@@ -173,19 +175,7 @@ def _broken_links(servers: list[ServerState]) -> Iterator[BrokenLink]:
 
 def _connect_lifetimes(store: Store) -> Iterator[Lifetime]:
     """Yield the lifetimes of the active root certificate and of the intermediate that signs for it."""
-    root = next((root for root in store.tables.ca_roots.scan() if root.active), None)
-    if root is None or root.not_after.is_zero:
-        return
-    validity_periods: dict[str, tuple[float, float]] = {
-        "root": (root.not_before.unix_seconds, root.not_after.unix_seconds)
-    }
-    if root.intermediate_certs:
-        from pyconsul_agent.server.ca.certificates import intermediate_validity, key_id
-
-        # If the root signs directly, this list holds only its cross-signed copies, which are meant to expire.
-        if key_id(root.root_cert) != root.signing_key_id and any(validity_period := intermediate_validity(root)):
-            validity_periods["intermediate"] = validity_period
-    for name, (valid_from, valid_until) in validity_periods.items():
+    for name, (valid_from, valid_until) in validity_periods(store).items():
         warning_period_s = min(CA_EXPIRY_WARNING_S, CA_EXPIRY_WARNING_FRACTION * (valid_until - valid_from))
         yield Lifetime("connect-ca", f"The Connect CA's {name} certificate", valid_from, valid_until, warning_period_s)
 

@@ -107,7 +107,7 @@ def test_deleted_initial_management_token_stays_deleted():
 
 
 @pytest.mark.heavy
-def test_former_leader_reports_no_failure_tolerance():
+def test_former_leader_reports_a_failure_tolerance_of_0():
     async def scenario(site):
         leader = site.cluster.leader
         api, line = site.api(leader.name), "GET /v1/agent/metrics?format=prometheus"
@@ -115,6 +115,6 @@ def test_former_leader_reports_no_failure_tolerance():
         assert "\nconsul_autopilot_failure_tolerance 1\n" in (await api.said(line))[1]
         site.cluster.isolate(leader)
         await asyncio.sleep(20)
-        assert "\nconsul_autopilot_failure_tolerance " not in (await api.said(line))[1]
+        assert "\nconsul_autopilot_failure_tolerance 0\n" in (await api.said(line))[1]
 
     simulate(scenario)
