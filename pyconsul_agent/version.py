@@ -207,6 +207,8 @@ class Presented:
     """Whether the names and tags of Envoy's metrics include partitions, peers and failover targets."""
     validates_keys: bool = _changed_in(1, 22)
     """Whether `disable_kv_key_validation` defaults to false."""
+    reaches_invalid_keys: bool = _except_in_1_22(1, 22)
+    """Whether a key that fails validation can still be read, released and deleted."""
 
     # Errors and validation, as recorded from 1.16.4. Some of these came before 1.13.
     no_bad_request_prefix: bool = _changed_in(1, 13)

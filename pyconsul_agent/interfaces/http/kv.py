@@ -161,7 +161,7 @@ class KV:
 
     async def put(self, request: Request) -> Response:
         """Write a key, optionally with check-and-set, or acquire or release its lock."""
-        key = _key(request, self._defaults)
+        key = _key(request, self._defaults, may_create="release" not in request.query)
         if not key:
             raise HTTPError(400, "Missing key name")
         operation = "set"
@@ -269,10 +269,10 @@ def _entry_json(entry: DirEntry) -> DirEntry:
     return replace(entry, value=None) if entry.value == b"" else entry
 
 
-def _key(request: Request, defaults: Defaults) -> bytes:
+def _key(request: Request, defaults: Defaults, *, may_create: bool = False) -> bytes:
     prefix = PREFIX if request.path.startswith(PREFIX) else EXPIRY_PREFIX
     key = request.path[len(prefix) :].encode("utf-8", "surrogateescape")
-    if defaults.validates_keys:
+    if defaults.validates_keys and (may_create or not defaults.presented.reaches_invalid_keys):
         validate_key(key)
     return key
 

@@ -127,6 +127,15 @@ def test_key_validation_follows_version_unless_configured(version, flags, status
     with_agents(scenario, version, **flags)
 
 
+@pytest.mark.parametrize(("version", "statuses"), [("latest", [404, 200, 400]), ("1.22", [400, 400, 400])])
+def test_latest_validates_only_the_keys_that_it_stores(version, statuses):
+    async def scenario(run):
+        replies = [await send(run, "/v1/kv/a%20", method=method) for method in ("GET", "DELETE", "PUT")]
+        assert [status for status, _ in replies] == statuses
+
+    with_agents(scenario, version)
+
+
 @pytest.mark.parametrize(("policy", "allowed"), [("", True), ("deny", False)])
 def test_default_intention_policy_applies_without_match(policy, allowed):
     async def scenario(run):
