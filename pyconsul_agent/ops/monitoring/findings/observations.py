@@ -112,7 +112,9 @@ class ServerObserver:
         if self._enrolling is None:
             servers = datacenter_servers(self._core.lan.members(), self._core.config.datacenter)
             statuses = {member.name: member.status for member, _ in servers}
-            self._expected_servers.observe(statuses, max((info.expect for _, info in servers), default=0))
+            bootstrap_expect = max((info.expect for _, info in servers), default=0)
+            consul_names = [member.name for member, info in servers if not info.is_ours]
+            self._expected_servers.observe(statuses, bootstrap_expect, consul_names)
 
     def _find_unknown_peers(self, known_peers: set[str]) -> Mapping[str, str]:
         tables = self._core.store.tables

@@ -438,7 +438,7 @@ def _check_peer(peer: Peer, observer: str) -> Iterator[Condition]:
     elif peer.report.omitted:
         summary = f"The agent has {peer.report.omitted} more findings. Run `troubleshoot` on its machine to see them."
         yield Condition("not-observed", peer.name, summary, "omitted")
-    if peer.is_server and not peer.has_probes:
+    if peer.is_server and peer.can_report and not peer.has_probes:
         summary = (
             "The agent runs an older pyconsul, so its commits, disk writes and links to other servers are not checked."
         )

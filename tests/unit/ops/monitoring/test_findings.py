@@ -193,6 +193,14 @@ def test_server_that_left_is_expected_until_replaced_or_pruned(history, count, m
     assert set(filter(str.islower, view)) - expected.replaced == set(missing)
 
 
+def test_servers_that_overlap_during_a_move_from_consul_are_not_all_expected():
+    expected = ExpectedServers()
+    for view in ("ABCDE", "abCDE", "abCDEF", "abcDEF"):
+        statuses = {name.lower(): MemberStatus.ALIVE if name.isupper() else MemberStatus.LEFT for name in view}
+        expected.observe(statuses, 0, consul_names="abc")
+        assert expected.count == 3
+
+
 def exchange():
     """Reports of `a`, which knows the member `b`, and what it sends."""
     packets, members = [], {"b": Member(name="b", address="10.0.0.2", port=8301)}
