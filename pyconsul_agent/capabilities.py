@@ -180,9 +180,8 @@ def require_on_all_servers(servers: Iterable[Server], capability: Capability, pr
 class VersionGate(NamedTuple):
     """Decides whether an added feature can be used now.
 
-    `servers` returns the servers in this datacenter that have not left. Without `present_version`, a feature is
-    unavailable until every server supports it. An explicitly configured version is trusted without checking the
-    servers, except for features that require a gossiped capability.
+    `servers` returns the servers in this datacenter that have not left. A feature is unavailable until the presented
+    version and every server support it.
     """
 
     presented: Presented = REFERENCE
@@ -195,9 +194,7 @@ class VersionGate(NamedTuple):
                 f"{feature_name} needs present_version {first_version_with(row)}, "
                 f"but this agent has {self.presented.version}"
             )
-        if self.presented.is_default or row in ROWS_WITH_MESH_FIELDS:
-            return self.lacking_server(row, feature_name)
-        return None
+        return self.lacking_server(row, feature_name)
 
     def lacking_server(self, row: str, feature: str) -> str | None:
         """Return an error naming a server that cannot store `feature`, or None if all servers can.

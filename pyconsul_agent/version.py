@@ -145,6 +145,8 @@ class Presented:
 
     later_entries: bool = _stored_since(1, 16)
     """Whether config entries have the 1.16 kinds and fields, and proxies support `AccessLogs` and peer upstreams."""
+    templated_policies: bool = _stored_since(1, 17)
+    """Whether ACLs have templated policies and the bind type `policy`. pyconsul has both in every presented version."""
     manual_ips: bool = _stored_since(1, 16)
     """Whether a service with a virtual IP can be assigned additional addresses manually."""
     case_insensitive_routes: bool = _stored_since(1, 18)

@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.keys import service_key
+from pyconsul_agent.state.newer_data import describe, lost_on
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
-from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD, entry_name
-from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, newer_header_field
-from pyconsul_agent.version import STORED_FEATURES, Presented, presented_for_release
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
+from pyconsul_agent.version import presented_for_release
 
 DIVERGENCE_REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """The fix for divergence.
@@ -23,8 +23,8 @@ A Consul snapshot keeps both spellings of a node, which Consul and pyconsul load
 """
 
 
-def divergence_risks(server: ServerInfo, store: Store, presented_version: Presented) -> list[str]:
-    """Return the risks of running alongside this server.
+def divergence_risks(server: ServerInfo, store: Store) -> list[str]:
+    """Return the risks that the stored data causes while this server is present.
 
     There are none for a pyconsul server, which applies every command identically whatever version it presents.
     """
@@ -32,24 +32,12 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
         return []
     release = presented_for_release(server.build)
     subject = f"server {server.name} is Consul {release.version}"
-    risks = []
-    if release.later_commands:
-        risks.append(f"{subject}: as the leader it accepts writes that have no effect here, such as Envoy extensions")
-    missing_features = [row for row in STORED_FEATURES if getattr(presented_version, row) and not getattr(release, row)]
-    if missing_features and not presented_version.is_default:
-        risks.append(
-            f"{subject} and lacks {', '.join(missing_features)}, which this server accepts: lower present_version"
-        )
-    if not release.later_mesh_fields and (service := _service_with_newer_headers(store)):
-        risks.append(
-            f"{subject} and drops Contains and IgnoreCase, which the intentions of {service} use: remove that server"
-        )
+    risks = [
+        f"{subject} and cannot store {describe(feature, names)}: remove that server, or stop using that feature"
+        for feature, names in lost_on(release, store).items()
+    ]
     if not release.virtual_ips and feature_enabled_index(store.tables, VIRTUAL_IPS):
         risks.append(f"{subject} and lacks virtual IPs, which this cluster has: upgrade or remove it")
-    if store.expiries.rows:
-        risks.append(
-            f"{subject} and treats expiring keys as permanent, as the leader and in its snapshots: remove that server"
-        )
     if (wildcard := store.tables.gateway_services.first("service", WILDCARD.encode())) is not None:
         if release.later_commands:
             coverage = "services depending on write order"
@@ -62,19 +50,10 @@ def divergence_risks(server: ServerInfo, store: Store, presented_version: Presen
     return risks
 
 
-def _service_with_newer_headers(store: Store) -> str:
-    """Return a service whose intentions use header fields that Consul 1.16 lacks, or "" if there is none."""
-    for entry in store.tables.config_entries.scan():
-        sources = entry.sources if isinstance(entry, ServiceIntentionsConfigEntry) else None
-        if any(newer_header_field(source.permissions or ()) for source in sources or ()):
-            return entry_name(entry)
-    return ""
-
-
-def divergence(servers: Iterable[ServerInfo], store: Store, presented: Presented) -> tuple[str, ...]:
+def divergence(servers: Iterable[ServerInfo], store: Store) -> tuple[str, ...]:
     """Describe the divergence that has already occurred, followed by the risks of further divergence."""
     consul_servers = [server for server in servers if not server.is_ours]
-    risks = sorted(line for server in consul_servers for line in divergence_risks(server, store, presented))
+    risks = sorted(line for server in consul_servers for line in divergence_risks(server, store))
     return (*dropped_data.findings(store), *(_describe_divergences(store) if consul_servers else ()), *risks)
 
 
@@ -85,12 +64,9 @@ class DivergenceWatch:
     detect that.
     """
 
-    def __init__(
-        self, servers: Callable[[], Iterable[ServerInfo]], store: Callable[[], Store], presented_version: Presented
-    ) -> None:
+    def __init__(self, servers: Callable[[], Iterable[ServerInfo]], store: Callable[[], Store]) -> None:
         self._servers = servers
         self._store = store
-        self._presented_version = presented_version
         self._was_mixed = False
         self._last_mixed_index = 0
         """The index of the latest divergence that may have occurred while a Consul server was present."""
@@ -108,7 +84,7 @@ class DivergenceWatch:
             for cause, index in store.splits.items()
             if not is_mixed and index <= self._last_mixed_index
         ]
-        return (*inherited_lines, *divergence(servers, store, self._presented_version))
+        return (*inherited_lines, *divergence(servers, store))
 
 
 def _describe_divergences(store: Store) -> Iterator[str]:

@@ -469,7 +469,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         """Handle a server's (new) gossip address: drop sessions to its old addresses, and let raft retry
         immediately.
         """
-        for risk in divergence_risks(info, self._core.store, self._config.presented):
+        for risk in divergence_risks(info, self._core.store):
             self._log.warn("the servers' data may diverge", reason=risk)
         self._core.raft.reachable(info.id)
         self._core.pool.forget_other_addresses(ServerAddress(info.name, info.address, info.port, info.datacenter))
@@ -481,7 +481,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
 def _make_divergence_watch(core: Core) -> DivergenceWatch:
     config = core.config
-    return DivergenceWatch(lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store, config.presented)
+    return DivergenceWatch(lambda: core.datacenters.servers_in(config.datacenter), lambda: core.store)
 
 
 def _make_bootstrapper(core: Core, log: Log) -> Bootstrapper:

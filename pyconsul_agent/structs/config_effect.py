@@ -63,10 +63,11 @@ def first_newer_part(entry: ConfigEntry) -> str:
 
 def required_feature(entry: ConfigEntry) -> tuple[str, str] | None:
     """Return the newest `Presented` feature that all servers need to store an entry, and the part that requires it."""
-    return max(_needed_features(entry), key=lambda feature: introduced_in(feature[0]), default=None)
+    return max(needed_features(entry), key=lambda feature: introduced_in(feature[0]), default=None)
 
 
-def _needed_features(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
+def needed_features(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
+    """Yield each `Presented` feature that an entry needs, and the part that needs it."""
     for owner, name, _ in _newer_field_values(entry):
         if (owner, name) in AFTER_1_16:
             yield AFTER_1_16[owner, name], f"{owner}.{name}"

@@ -1,4 +1,4 @@
-"""Catalog fields that exist only in later Consul versions.
+"""Catalog and ACL fields that exist only in later Consul versions.
 
 Older servers would drop them, and their state would diverge. While the `VersionGate` is closed, they are therefore
 rejected in user requests (`unsupported_field_error`), and the leader strips them from what other agents send
@@ -7,12 +7,13 @@ rejected in user requests (`unsupported_field_error`), and the leader strips the
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
+from pyconsul_agent.structs.acl import ACLBindingRule, ACLRole, ACLToken
 from pyconsul_agent.structs.catalog import (
     ConnectProxyConfig,
     Node,
@@ -38,7 +39,8 @@ FEATURE_BY_FIELD: Mapping[str, str] = {
     "ports": "named_ports",
     "session_name": "session_checks",
     **dict.fromkeys(IGNORED_CHECK_FIELDS, "check_definitions"),
-    **dict.fromkeys((*PROXY_FIELDS, *UPSTREAM_FIELDS), "later_entries"),
+    **dict.fromkeys((*PROXY_FIELDS, "destination_partition"), "later_entries"),
+    "destination_peer": "peer_parameter",
 }
 """The `Presented` feature flag that each newer catalog field requires."""
 
@@ -80,6 +82,34 @@ def unsupported_field_error(
             elif problem := gate.refusal(FEATURE_BY_FIELD[name], name):
                 return problem
     return None
+
+
+def newer_fields(item: Any) -> Iterator[str]:
+    """Yield the name of each newer field that is set in a catalog row."""
+    elements = item if isinstance(item, tuple) else (item,)
+    for element in elements:
+        for name in FIELDS_BY_STRUCT[type(element)]:
+            if not (field_value := getattr(element, name)) or name in THRESHOLD_FIELDS:
+                continue
+            if name in FEATURE_BY_FIELD or name == "expect":
+                yield name
+            else:
+                yield from newer_fields(field_value)
+
+
+def newer_acl_feature(item: object) -> str | None:
+    """Describe the part of a token, role or binding rule that needs the row `templated_policies`, if it has one."""
+    if isinstance(item, ACLToken | ACLRole) and item.templated_policies:
+        return "a templated policy"
+    if isinstance(item, ACLBindingRule) and item.bind_type in ("policy", "templated-policy"):
+        return f"the bind type {item.bind_type}"
+    return None
+
+
+def unsupported_acl_error(item: object, gate: VersionGate) -> str | None:
+    """Return an error message if a server would drop a part of a token, role or binding rule, or else None."""
+    feature = newer_acl_feature(item)
+    return None if feature is None else gate.lacking_server("templated_policies", feature)
 
 
 def drop_unsupported_fields(item: T, gate: VersionGate) -> T:

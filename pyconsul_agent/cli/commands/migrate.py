@@ -1,5 +1,5 @@
-"""`migrate check`: reports which parts of a Consul cluster would stop working after migration
-(docs/guides/from-consul.md).
+"""`migrate check`: reports which parts of a Consul cluster would stop working after migration, or what Consul would
+lose on the way back (docs/guides/from-consul.md).
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from pyconsul_agent.api.operator import Snapshots
+from pyconsul_agent.capabilities import Release, parse_version
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.validate import validate_options
 from pyconsul_agent.cli.flags import Flag
@@ -17,12 +18,13 @@ from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.fsm import snapshot
 from pyconsul_agent.state.migration import uncertain_features, unsupported_features
+from pyconsul_agent.state.newer_data import describe, lost_on
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
+from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.wire.snapshot import ArchiveReader
 
 CHUNK_BYTES = 64 * 1024
-NAMES_SHOWN_MAX = 8
 ASSUMED_FLAGS = {"data_dir": "/opt/consul"}
 """Assumed values for required keys that are often passed as agent flags, which this check cannot see."""
 MANUAL_CHECKS_NOTICE = "A snapshot does not show the following, so check them yourself:"
@@ -34,12 +36,19 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
     """Read the cluster state and the configuration files, and print any incompatibilities."""
     if missing_paths := [path for path in paths if not os.path.exists(path)]:
         return context.print_error(f"Error reading configuration: {missing_paths[0]} does not exist")
+    target = parse_version(context.text("to-consul"))
+    if context.text("to-consul") and target is None:
+        return context.print_error("-to-consul must be a version of Consul, such as 1.16.4")
+    if target is not None and paths:
+        return context.print_error("-to-consul reads no configuration files: check them with `consul validate`")
     try:
         store = _read(context)
     except APIError as error:
         return context.print_error(f"Error fetching a snapshot (this requires a management token): {error}")
     except (DecodeError, OSError) as error:
         return context.print_error(f"Error reading snapshot: {error}")
+    if target is not None:
+        return _report(context, _lost_on_consul(target, store), [], [])
     features = unsupported_features(store)
     refusals = []
     notes = []
@@ -52,15 +61,28 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
             features = unsupported_features(store, options.services)
         except ConfigError as error:
             refusals.append(f"the agent would not start with this configuration: {error}")
-    blockers = [_format_finding(feature, names) for feature, names in features.items()] + refusals
+    blockers = [describe(feature, names) for feature, names in features.items()] + refusals
     if feature_enabled_index(store.tables, VIRTUAL_IPS):
         notes.append(
             'The servers run a Consul version newer than 1.10: set present_version = "1.16.4" (or "latest" after 1.21).'
         )
+    return _report(context, blockers, uncertain_features(store), notes)
+
+
+def _lost_on_consul(release: Release, store: Store) -> list[str]:
+    consul = presented_for_release(release)
+    features = lost_on(consul, store)
+    if not consul.virtual_ips and feature_enabled_index(store.tables, VIRTUAL_IPS):
+        features["virtual IPs"] = []
+    return [f"Consul {consul.version} cannot store {describe(feature, names)}" for feature, names in features.items()]
+
+
+def _report(context: Context, blockers: list[str], manual_checks: list[str], notes: list[str]) -> int:
+    """Print the result in the requested format, and return the exit code."""
     if context.wants_json():
-        context.print_json({"WouldStop": blockers, "Unknown": list(uncertain_features(store)), "Notes": notes})
+        context.print_json({"WouldStop": blockers, "Unknown": manual_checks, "Notes": notes})
     else:
-        _print_report(context, blockers, list(uncertain_features(store)), notes)
+        _print_report(context, blockers, manual_checks, notes)
     return EXIT_INCOMPATIBLE if blockers else 0
 
 
@@ -96,11 +118,6 @@ def _restore_state(archive: Iterable[bytes]) -> Store:
         return snapshot.read(iter(partial(state.read, CHUNK_BYTES), b""))[0]
 
 
-def _format_finding(description: str, names: list[str]) -> str:
-    overflow = [f"{len(names) - NAMES_SHOWN_MAX} more"] if len(names) > NAMES_SHOWN_MAX else []
-    return f"{description} ({', '.join(names[:NAMES_SHOWN_MAX] + overflow)})" if names else description
-
-
 def _printable(line: str) -> str:
     """Replace control characters, since names come from the cluster's users and must not control the terminal."""
     return "".join(character if character.isprintable() else " " for character in line)
@@ -116,6 +133,7 @@ CHECK = Command(
         Flag("config-format", "string", "Format of all files: hcl or json. Default: detected from each file name."),
         FORMAT_FLAG,
         Flag("snapshot", "string", "Read this snapshot file instead of fetching one from the cluster.", shown="path"),
+        Flag("to-consul", "string", "List what this version of Consul would lose, for the way back.", shown="version"),
     ),
     shared_flags=(CONNECTION, SERVERS),
 )

@@ -20,7 +20,12 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
 )
-from pyconsul_agent.structs.versioned_fields import IGNORED_CHECK_FIELDS, THRESHOLD_FIELDS, unsupported_field_error
+from pyconsul_agent.structs.versioned_fields import (
+    IGNORED_CHECK_FIELDS,
+    THRESHOLD_FIELDS,
+    unsupported_acl_error,
+    unsupported_field_error,
+)
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.expectations import catalog_expectation_problem, cost_problem
 from pyconsul_agent.wire.go.gotypes import parse_duration, parse_uint, quote
@@ -116,6 +121,15 @@ def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: st
             raise HTTPError(400, problem)
         if datacenter != defaults.datacenter:  # it may have Consul servers, which ignore the field
             raise HTTPError(400, f"Expect cannot be forwarded to another datacenter: use an agent in {datacenter}")
+
+
+def require_storable_acl(item: object, defaults: Defaults) -> None:
+    """Raise HTTPError if a server would drop a part of a token, role or binding rule.
+
+    A pyconsul leader checks this too, but a Consul leader reports success.
+    """
+    if problem := unsupported_acl_error(item, defaults.gate):
+        raise bad_request(problem)
 
 
 def require_server_support(row: str, feature: str, defaults: Defaults) -> None:

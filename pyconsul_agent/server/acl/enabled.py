@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from pyconsul_agent.acl.policies import AuthorizerCache
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.denials import DenialRecorder
 from pyconsul_agent.runtime.token_source import TokenSource
@@ -59,8 +60,9 @@ def build_access_control(
         return ACLReplicationStatus() if replication is None else replication.status
 
     def families(blocking: BlockingQueries) -> Sequence[EndpointProvider]:
+        gate = VersionGate(config.presented, lambda: core.datacenters.servers_in(config.datacenter))
         parts = ACLDependencies(
-            store, raft, blocking, remote, datacenter_role, settings, log, env.uuid, env.clock.wall_ns
+            store, raft, blocking, remote, datacenter_role, settings, log, env.uuid, env.clock.wall_ns, gate
         )
         reset_file = ResetFile(env.files, env.blocking, config.data_dir, log)
         token_endpoints = Tokens(parts, tokens, reset_file, config.node_name)

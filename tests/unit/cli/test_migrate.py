@@ -52,3 +52,14 @@ def test_service_defined_only_in_config_file_is_checked_for_blockers(tmp_path):
     (tmp_path / "web.hcl").write_text(f'bind_addr = "127.0.0.1"\nservice {{\nname = "web"\nport = 80\n{sidecar}\n}}')
     code, text = check("raft/snapB.snap", str(tmp_path))
     assert code == 2 and "envoy_bootstrap_json_tpl: `connect envoy` refuses it (web)" in text
+
+
+@pytest.mark.heavy
+def test_way_back_lists_what_that_version_of_consul_would_lose():
+    assert check("1.16/routes.snap", "-to-consul=1.16.4") == (0, "Nothing found that would stop working.\n")
+    code, text = check("1.16/routes.snap", "-to-consul=1.10.11")
+    assert code == 2 and "Consul 1.10.11 cannot store config entry kind api-gateway (api-gateway/" in text
+    assert check("1.16/routes.snap", "-to-consul=old") == (
+        1,
+        "-to-consul must be a version of Consul, such as 1.16.4\n",
+    )

@@ -52,7 +52,7 @@ class Leader(Follower):
 
 
 def findings(state, servers=(CONSUL,)):
-    return divergence(servers, state.store, REFERENCE)
+    return divergence(servers, state.store)
 
 
 def with_misspelled_check(state):
@@ -252,7 +252,7 @@ def test_divergent_command_is_reported_until_restore(what):
 @pytest.mark.parametrize("looks_again", [True, False], ids=["seen-beside-it", "just-before-it-left"])
 def test_divergence_is_reported_after_last_consul_server_leaves(looks_again):
     state, servers = with_misspelled_check(Follower()), [CONSUL]
-    watch = DivergenceWatch(lambda: servers, lambda: state.store, REFERENCE)
+    watch = DivergenceWatch(lambda: servers, lambda: state.store)
     assert watch.lines() == ()
     state.apply(*SPLITS[mixed_servers.NODE_CASE_MISMATCH])
     if looks_again:
@@ -271,7 +271,7 @@ def test_consul_server_is_reported_while_keys_expire():
     state = Follower()
     state.apply(CommandType.KVS, {"Op": "set", "DirEnt": {"Key": "debug"}, "ExpireAfter": 3600 * 10**9})
     [risk] = findings(state)
-    assert risk.startswith("server c is Consul 1.10.11 and treats expiring keys as permanent")
+    assert risk.startswith("server c is Consul 1.10.11 and cannot store expiring keys")
     assert findings(state, [SimpleNamespace(name="s", is_ours=True)]) == ()
     state.apply(CommandType.KVS, {"Op": "delete", "DirEnt": {"Key": "debug"}})
     assert findings(state) == ()
@@ -296,7 +296,7 @@ def test_check_with_outdated_tags_survives_restore_and_is_reported():
 def test_node_locality_raises_finding_only_with_consul_server():
     state = Follower()
     state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Locality": {"Region": "r"}})
-    [line] = findings(state)
+    [line] = findings(state, [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     assert line.startswith("node n has a Locality, which a Consul server omits from its snapshots")
     assert findings(state, servers=()) == ()
 
@@ -308,7 +308,7 @@ def test_consul_server_that_drops_header_match_fields_raises_finding():
     state.entry("service-intentions", "web", Sources=[{"Name": "a", "Permissions": [denial]}])
     for build, count in (((1, 16, 4), 1), ((1, 20, 1), 0)):
         lines = findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
-        assert sum("drops Contains and IgnoreCase, which the intentions of web use" in line for line in lines) == count
+        assert sum("Permission.Contains (service-intentions/web)" in line for line in lines) == count
 
 
 def test_ingress_wildcard_finding_depends_on_consul_server_version():
@@ -324,3 +324,34 @@ def test_terminating_wildcard_raises_finding_only_with_virtual_ips_enabled():
         state = Follower(*features)
         state.entry("terminating-gateway", "out", Services=[{"Name": "*"}])
         assert sum(line.startswith("gateway out has a wildcard") for line in findings(state)) == count
+
+
+def test_only_data_that_a_consul_server_would_lose_raises_a_finding():
+    def lines(*build):
+        return findings(state, [SimpleNamespace(name="c", build=build, is_ours=False)])
+
+    state = Follower()
+    state.register("plain")
+    assert lines(1, 16, 4) == ()
+    role = {
+        "ID": "7c8a1f2e-0000-4000-8000-000000000001",
+        "Name": "dns",
+        "TemplatedPolicies": [{"TemplateName": "builtin/dns"}],
+    }
+    state.apply(CommandType.ACL_ROLE_SET, {"Roles": [role]})
+    service = {"Service": "web", "ID": "web", "Ports": [{"Name": "http", "Port": 80, "Default": True}]}
+    state.apply(CommandType.REGISTER, {"Node": "n", "Address": "10.0.0.1", "Service": service})
+    assert [line.partition(":")[0] for line in lines(1, 16, 4)] == [
+        "server c is Consul 1.16.4 and cannot store a templated policy (role dns)",
+        "server c is Consul 1.16.4 and cannot store the field ports (service web)",
+    ]
+    assert lines(1, 22, 0) == ()
+
+
+@pytest.mark.parametrize("version", ["1.22", "latest"])
+def test_configured_version_does_not_skip_the_check_of_servers(version):
+    gate = VersionGate(
+        PRESENTABLE_VERSIONS[version], lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]
+    )
+    assert gate.refusal("named_ports", "ports") == "ports is not supported by server c, which is Consul 1.16.4"
+    assert gate.refusal("locality", "locality") is None

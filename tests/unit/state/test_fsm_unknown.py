@@ -10,7 +10,6 @@ from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.intention import enforceable_intentions
-from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import SNAPSHOTS, read_state_stream, snapshot_bytes
@@ -149,15 +148,15 @@ def test_partly_unknown_request_is_rejected(method, taken, refused, name):
 
 
 @pytest.mark.parametrize(
-    ("build", "is_ours", "presented", "features", "words"),
+    ("build", "is_ours", "features", "words"),
     [
-        ((1, 8, 7), False, "1.10.11", (), []),
-        ((1, 10, 11), True, "1.22", FEATURES, []),
-        ((1, 10, 11), False, "1.10.11", FEATURES, ["lacks virtual IPs"]),
-        ((1, 16, 4), False, "1.22", FEATURES, ["Envoy extensions", "limits, session_checks, named_ports,"]),
+        ((1, 8, 7), False, (), []),
+        ((1, 10, 11), True, FEATURES, []),
+        ((1, 10, 11), False, FEATURES, ["lacks virtual IPs"]),
+        ((1, 16, 4), False, FEATURES, []),
     ],
 )
-def test_divergence_risks_depend_on_server_version(build, is_ours, presented, features, words):
+def test_divergence_risks_depend_on_server_version(build, is_ours, features, words):
     server = ServerInfo(name="s", id="", address="", port=1, datacenter="", build=build, is_ours=is_ours)
-    risks = divergence_risks(server, Follower(*features).store, PRESENTABLE_VERSIONS[presented])
+    risks = divergence_risks(server, Follower(*features).store)
     assert all(phrase in line for phrase, line in zip(words, risks, strict=True))

@@ -15,7 +15,13 @@ from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_token
+from pyconsul_agent.interfaces.http.params import (
+    Defaults,
+    meta_headers,
+    read_fields,
+    request_token,
+    require_storable_acl,
+)
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -217,6 +223,7 @@ class CollectionHandlers(ServerHandlers):
         if body_key and body_key != key and (key or kind.key == "id"):
             raise bad_request(f"{kind.title} {kind.key_noun} in URL and payload do not match")
         row = replace(row, **{kind.key: body_key or key})
+        require_storable_acl(row, self._defaults)
         return self._json(await self._call(kind.set, request, {kind.row: row}), request)
 
     async def delete(self, request: Request) -> Response:

@@ -6,7 +6,13 @@ from pyconsul_agent.errors import BootstrapOver, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.bodies import decode_acl_body
 from pyconsul_agent.interfaces.http.acl.collections import ACL_READ_WRITE, READ, WRITE, translate_delete_errors
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
-from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_token
+from pyconsul_agent.interfaces.http.params import (
+    Defaults,
+    meta_headers,
+    read_fields,
+    request_token,
+    require_storable_acl,
+)
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -143,6 +149,7 @@ class Tokens(ServerHandlers):
     async def _write(
         self, method: Method[ACLTokenSetRequest, ACLToken], request: Request, token: ACLToken, *, create: bool
     ) -> Response:
+        require_storable_acl(token, self._defaults)
         rpc_request = ACLTokenSetRequest(
             datacenter=self._defaults.datacenter,
             acl_token=token,

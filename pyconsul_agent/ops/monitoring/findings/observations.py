@@ -151,7 +151,12 @@ class ServerObserver:
     async def _scan_state(self) -> None:
         core = self._core
         now = core.env.clock.monotonic()
-        if now < self._next_scan_at or not core.raft.settled:
+        if not core.raft.settled:
+            return
+        # An operator who has just added a Consul server must learn what it would lose before removing another server.
+        servers = core.datacenters.servers_in(core.config.datacenter)
+        consul_names = {server.name for server in servers if not server.is_ours}
+        if not self._has_changed("Consul servers", consul_names) and now < self._next_scan_at:
             return
         self._next_scan_at = now + SCAN_INTERVAL_S
         self._cached_divergence = self._find_divergence()

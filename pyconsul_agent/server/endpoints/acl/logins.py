@@ -165,6 +165,7 @@ class AuthMethods(ACLService):
         if method is None:
             raise RPCError(f"cannot find auth method with name {quote(rule.auth_method)}")
         check_rule(rule, self._validators.for_method(method).empty_identity)
+        self._require_server_support(rule)
         rule = replace(rule, id=rule.id or self._new_uuid())
         body = ACLBindingRuleBatchSetRequest(binding_rules=(rule,))
         await propose(self._proposer, CommandType.ACL_BINDING_RULE_SET, body)

@@ -58,6 +58,7 @@ class Roles(ACLService):
     async def set(self, request: ACLRoleSetRequest) -> ACLRole:
         """Create a role, or replace the one with its ID."""
         role = self._validate_role(request.role)
+        self._require_server_support(role)
         role = replace(role, hash=acl.role_hash(role))
         await propose(self._proposer, CommandType.ACL_ROLE_SET, ACLRoleBatchSetRequest(roles=(role,)))
         stored_role = acl_reads.role(self._store, WatchSet(), role.id)[1]

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, TokenNotFound
 from pyconsul_agent.record import Record, replace
@@ -18,6 +19,7 @@ from pyconsul_agent.state.table import Table, fold
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLRolePolicyLink, ACLTokenPolicyLink, ACLTokenRoleLink
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method
+from pyconsul_agent.structs.versioned_fields import unsupported_acl_error
 from pyconsul_agent.version import REFERENCE, Presented
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -65,6 +67,7 @@ class ACLDependencies(Record):
     log: Log
     uuid: Callable[[], str]
     wall_ns: Callable[[], int]
+    version_gate: VersionGate
 
 
 class ACLService(StoreService):
@@ -79,6 +82,12 @@ class ACLService(StoreService):
         self._log = parts.log
         self._new_uuid = parts.uuid
         self._wall_ns = parts.wall_ns
+        self._version_gate = parts.version_gate
+
+    def _require_server_support(self, item: object) -> None:
+        """Raise RPCError if a server would drop a part of a token, role or binding rule."""
+        if problem := unsupported_acl_error(item, self._version_gate):
+            raise RPCError(problem)
 
     async def _call_primary(self, method: Method[Any, ReplyT], request: Any) -> ReplyT:
         return await self._remote(method, replace(request, datacenter=self._datacenter_role.primary))

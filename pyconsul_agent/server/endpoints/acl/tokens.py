@@ -230,6 +230,7 @@ class Tokens(ACLService):
         return None if token is None or self._is_expired(token) else token
 
     def _with_resolved_links(self, token: ACLToken) -> ACLToken:
+        self._require_server_support(token)
         tables = self._store.tables
         is_narrowed = self._datacenter_role.presented.narrowed_identities
         is_reworded = self._datacenter_role.presented.reworded_acl_errors
