@@ -97,14 +97,13 @@ def test_peer_upstream_is_not_reported_as_divergence():
 
 
 @pytest.mark.gate
-def test_diagnosis_reports_newer_consul_before_any_write(monkeypatch):
+def test_diagnosis_reports_newer_consul_only_after_a_write_that_diverges(monkeypatch):
     async def scenario(run):
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
         monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # hides our tag
         run.cluster.add("theirs", "10.0.0.31", server=True, retry_join=["10.0.0.11"], present_version="1.16.4").start()
         await asyncio.sleep(5)
-        [line] = (await run.json("server1", "/v1/status/diagnosis"))["Divergence"]
-        assert line.startswith("server theirs is Consul 1.16.4")
+        assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
         await run.nodes["server1"].raft.apply(35, b"")
         assert "peering write" in (await run.json("server1", "/v1/status/diagnosis"))["Divergence"][0]
 

@@ -167,7 +167,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.commands.export": {"cli", "cli.commands.apply", "cli.settings", "errors"},
     "cli.settings": {"acl", "api", "cli", "interfaces", "state", "wire", "structs", "errors"},
     "cli.commands.upgrade": {"cli", "cli.commands.install_switch"},
-    "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors"},
+    "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors", "version"},
     "cli.commands.backup": {"ops", "cli", "env", "structs", "errors"},
     "cli.commands.cluster_recover": {
         "ops",
