@@ -73,6 +73,10 @@ class Site:
         assert line in GUIDE
         return self.type(line.replace("/etc/consul.d", f"{agent.name}.json"), agent, code=code)
 
+    def fetch_snapshot(self, line: str, agent: Agent) -> None:
+        """Run a command of the guide that needs a snapshot. Consul's servers sometimes reset a forwarded download."""
+        wait_for(lambda: self.follow(line, agent), line, timeout_s=WAIT_S, every_s=2, tolerate=(AssertionError,))
+
     def start_agent(self, program: Program, name: str, address: str, *flags: str) -> Agent:
         """Start an agent. Once the cluster is set up, it gets tokens of its own."""
         tokens = {"initial_management": MANAGEMENT_TOKEN}
@@ -87,12 +91,16 @@ class Site:
             "encrypt": base64.b64encode(bytes(range(32))).decode(),
             "retry_join": [server.address for server in self.servers],
             "disable_update_check": True,
+            "bind_addr": address,
+            "data_dir": str(self._folder / name),
         }
         if program == OURS:
             assert 'add `present_version = "latest"`' in GUIDE
             config["present_version"] = "latest"
         path = self._folder / f"{name}.json"
         path.write_text(json.dumps(config))
+        if program != OURS and self.servers:
+            self.type(f"consul validate {path}", self.servers[0])
         return self._start(program, name, address, f"-config-file={path}", *self._tls.flags, *flags)
 
     def add_server(self, program: Program, *flags: str) -> Agent:
@@ -134,7 +142,7 @@ class Site:
 
     def replace_servers(self, program: Program) -> None:
         """Steps 2 to 6."""
-        self.follow("consul snapshot save before.snap", self.servers[0])
+        self.fetch_snapshot("consul snapshot save before.snap", self.servers[0])
         for _ in range(3):
             self.wait_until_voter(self.add_server(program))
             self.remove_oldest_server()
@@ -192,13 +200,15 @@ def test_secured_cluster_moves_to_latest_and_back(start: Start, real_116: Progra
     written_keys: list[str] = []
 
     for agent in (first, client):
-        site.follow("pyconsul migrate check /etc/consul.d", agent)
+        site.fetch_snapshot("pyconsul migrate check /etc/consul.d", agent)
     with in_use(client, written_keys):
         site.replace_servers(OURS)
     for server in site.servers:
         site.follow("pyconsul troubleshoot", server)
     client = site.replace_client(client, OURS)
     site.assert_no_findings()
+    site.type("pyconsul snapshot save -ca-in-clear nightly.snap", client)
+    assert not (tmp_path / "consul-ca.key").exists()
 
     role = api(client, "PUT", "/v1/acl/role", {"Name": "dns", **DNS_TEMPLATE})
     report = site.follow("pyconsul migrate check -to-consul=1.16.4", client, code=2)
