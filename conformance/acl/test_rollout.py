@@ -125,6 +125,11 @@ def follow(folder: Path, application: Application) -> None:
         operator.type(block, clients)
         application.token = (folder / "web.token").read_text().strip()
 
+    def with_shared_policy(block: str) -> None:
+        create_policy, _, for_each_agent = block.partition("\n")
+        operator.type(create_policy, servers[:1])
+        operator.type(for_each_agent, everybody)
+
     def servers_first(block: str) -> None:
         operator.restart(block, servers)
         operator.restart(block, clients)
@@ -133,7 +138,7 @@ def follow(folder: Path, application: Application) -> None:
         2: lambda block: operator.restart(block, servers),
         4: lambda _: operator.restart(page[1][1], clients),
         5: lambda block: operator.type(block, everybody),
-        6: lambda block: operator.type(block, everybody),
+        6: with_shared_policy,
         7: with_application,
         9: servers_first,
     }
