@@ -11,7 +11,6 @@ b'{"a":"\\u003cx\\u003e","b":1}'
 from __future__ import annotations
 
 import contextlib
-import json
 import math
 import re
 import struct
@@ -19,6 +18,8 @@ from binascii import b2a_base64
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
+
+import msgspec
 
 from pyconsul_agent import patterns
 from pyconsul_agent.record import fields, is_record, replace
@@ -28,11 +29,6 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, SLICE_ROWS, HoldsRows
 from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, dict_source_lines, field_types
 from pyconsul_agent.wire.go.gotime import format_time
 from pyconsul_agent.wire.go.gotypes import format_duration
-
-try:
-    import orjson
-except ImportError:  # the pure Python fallback produces the same bytes, but is slower
-    orjson = None  # type: ignore[assignment, unused-ignore]
 
 Render = Callable[[Any], Any]
 
@@ -175,9 +171,7 @@ def _sort_key(key: str) -> bytes:
 
 def dump(value: Any) -> bytes:
     """Serialize rendered values as compact JSON with Go's escapes."""
-    data = _dump_fast(value)
-    if data is None:
-        data = _dump_slowly(value).encode()
+    data = _ENCODER.encode(value)
     for first_byte in b"&<>\xe2":  # many times faster than a search for the pattern
         if first_byte in data:
             return _NEEDS_ESCAPE.sub(_escape, data)
@@ -197,7 +191,7 @@ class _Number:
 
 
 def _plain_float(value: float) -> Any:
-    """Return a plain number if all serializers format it as Go does, or else a `_Number`."""
+    """Return a plain number if msgspec formats it as Go does, or else a `_Number`."""
     if value.is_integer() and 0 < abs(value) < 1e15:
         return int(value)
     text = _format_float(value)
@@ -214,27 +208,13 @@ def _plain_float32(value: float) -> Any:
     return _plain_float(float(value))
 
 
-def _dump_fast(value: Any) -> bytes | None:
-    """Serialize with orjson. Return None if it is not installed or encounters a `_Number`."""
-    if orjson is None:
-        return None
-    try:
-        encoded: bytes = orjson.dumps(value)
-    except TypeError:
-        return None
-    return encoded
+def _encode_number(value: object) -> msgspec.Raw:
+    if not isinstance(value, _Number):
+        raise TypeError(f"cannot be written as JSON: {type(value).__name__}")
+    return msgspec.Raw(value.text)
 
 
-def _dump_slowly(value: Any) -> str:
-    if type(value) is dict:
-        return "{" + ",".join(f"{_dump_slowly(key)}:{_dump_slowly(item)}" for key, item in value.items()) + "}"
-    if type(value) is list:
-        return "[" + ",".join(map(_dump_slowly, value)) + "]"
-    if isinstance(value, _Number):
-        return value.text
-    return json.dumps(value, ensure_ascii=False)
-
-
+_ENCODER = msgspec.json.Encoder(enc_hook=_encode_number)
 _NEEDS_ESCAPE = patterns.pattern(rb"[<>&]|\xe2\x80[\xa8\xa9]")
 _ESCAPES = {
     b"<": b"\\u003c",
