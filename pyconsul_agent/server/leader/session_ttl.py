@@ -9,6 +9,7 @@ removes and to a node that this leader has never seen in gossip.
 
 from __future__ import annotations
 
+import asyncio
 import heapq
 from collections.abc import Callable, Iterable
 
@@ -26,6 +27,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.requests import SessionRequest
 from pyconsul_agent.structs.session import Session
+from pyconsul_agent.structs.slices import batches
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SERF_CHECK = "serfHealth"
@@ -152,10 +154,8 @@ class SessionExpiry:
         try:
             while True:
                 await self._wait_for_deadline()
-                for session_id in self._timers.pop_expired(self._now()):
-                    # Skip a session that was renewed while the earlier ones were being destroyed.
-                    if not self._timers.has_timer(session_id):
-                        await self._destroy(session_id)
+                for session_ids in batches(self._timers.pop_expired(self._now())):
+                    await asyncio.gather(*map(self._destroy, session_ids))  # they share one commit
         finally:
             self._timers.stop()
 
@@ -165,6 +165,8 @@ class SessionExpiry:
         await notifier.until(lambda: notifier.version != seen_version, self._timers.next_deadline())
 
     async def _destroy(self, session_id: str) -> None:
+        if self._timers.has_timer(session_id):  # it was renewed while an earlier batch was being destroyed
+            return
         row = self._store.tables.sessions.get(row_id(session_id))
         if row is None:
             self._destroy_attempts.pop(session_id, None)

@@ -31,6 +31,7 @@ from pyconsul_agent.structs.requests import (
     TxnRequest,
 )
 from pyconsul_agent.structs.session import Session
+from pyconsul_agent.structs.slices import SLICE_ROWS
 from pyconsul_agent.structs.txn import TxnKVOp, TxnNodeOp, TxnOp
 from pyconsul_agent.wire import msgpack
 from tests.support.memory_net import Recorder, run
@@ -330,8 +331,8 @@ def test_read_only_transaction_is_not_treated_as_write():
     assert reply.results is None
 
 
-def test_session_renewed_during_batch_expiry_survives():
-    ids = [f"{number}" * 8 + "-1111-1111-1111-" + "1" * 12 for number in (1, 2)]
+def test_due_sessions_expire_together_unless_renewed_during_an_earlier_batch():
+    ids = [f"{number:08}-1111-1111-1111-" + "1" * 12 for number in range(SLICE_ROWS + 2)]
 
     async def main():
         loop, store, timers = asyncio.get_running_loop(), Store(), SessionTimers()
@@ -343,8 +344,9 @@ def test_session_renewed_during_batch_expiry_survives():
                 rows.append(sessions.create(txn, Session(id=session_id, node="n", ttl="10s")))
         proposer = Proposer()
         task = asyncio.create_task(SessionExpiry(store, proposer, timers, loop.time, Recorder()).run())
-        await asyncio.sleep(20.5)  # both are over, the first one is being written
-        timers.touch(rows[1], loop.time())
+        await asyncio.sleep(20.5)  # all are due, and the first batch is being written
+        assert len(proposer.written) == SLICE_ROWS
+        timers.touch(rows[-1], loop.time())
         await asyncio.sleep(10.0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -354,7 +356,7 @@ def test_session_renewed_during_batch_expiry_survives():
             if kind == CommandType.SESSION
         ]
 
-    assert run(main()) == ids[:1]
+    assert run(main()) == ids[:-1]
 
 
 def test_session_being_destroyed_cannot_be_renewed():
