@@ -620,4 +620,5 @@ class Raft:
 
         Do not yield to the event loop between this call and reading the state.
         """
+        self._s.read_at = now
         return lease.is_valid(self._s, now)

@@ -3,14 +3,15 @@
 Implements docs/internals/raft.md 4.5 and 4.6; the follower's side is in `follower`.
 
 Each peer has two streams, so heartbeats never queue behind entries. Entries are sent one request at a time until the
-first success, and are then pipelined until an error or rejection. Heartbeats are sent every 120 ms regardless of
-raft_multiplier. Autopilot considers a server healthy only if it heard from its leader within 200 ms, and the read lease
-is renewed by heartbeat responses. hashicorp/raft achieves the same with a constant trickle of empty appends, which
-pyconsul does not send.
+first success, and are then pipelined until an error or rejection. Heartbeats are sent at least every 120 ms,
+regardless of raft_multiplier. Autopilot considers a server healthy only if it heard from its leader within 200 ms, and
+the read lease is renewed by heartbeat responses. hashicorp/raft achieves the same with a constant trickle of empty
+appends, which pyconsul does not send.
 """
 
 from __future__ import annotations
 
+import math
 from operator import attrgetter
 
 from pyconsul_agent.backoff import backoff_s
@@ -32,6 +33,10 @@ from pyconsul_agent.structs.raft import (
 
 HEARTBEAT_S = 0.12
 """The interval between rounds of heartbeats. It leaves 30 ms for a round trip before the read lease expires."""
+HEARTBEAT_S_MIN = 0.03
+LEASE_MARGIN_S = 0.025
+"""The part of the read lease that is left for jitter when heartbeats are sent faster."""
+READS_RECENT_S = 10.0
 BACKOFF_BASE_S = 0.01
 BACKOFF_FAILURES_MAX = 12
 
@@ -195,8 +200,20 @@ def heartbeat_interval_s(s: State) -> float:
 def _next_heartbeat_round(s: State, now: float) -> float:
     """Return the time of the next round of heartbeats. All peers share it, so that the leader wakes up only once."""
     if now >= s.heartbeat_round_at:
-        s.heartbeat_round_at = now + heartbeat_interval_s(s)
+        s.heartbeat_round_at = now + min(heartbeat_interval_s(s), _interval_for_reads_s(s, now))
     return s.heartbeat_round_at
+
+
+def _interval_for_reads_s(s: State, now: float) -> float:
+    """Return an interval at which, while reads arrive, a quorum's responses renew the lease before it ends."""
+    if now >= s.read_at + READS_RECENT_S:
+        return HEARTBEAT_S
+    voters = s.current_voters()
+    round_trips_s = sorted(0.0 if server.id == s.me.id else s.peers[server.id].round_trip_s for server in voters)
+    spare_s = s.config.read_lease_s - round_trips_s[quorum_size(len(voters)) - 1]
+    if spare_s <= HEARTBEAT_S_MIN:  # no rate would keep the lease valid
+        return HEARTBEAT_S
+    return max(spare_s - LEASE_MARGIN_S, HEARTBEAT_S_MIN)
 
 
 def _flush_entries(s: State, peer: Peer, now: float) -> None:
@@ -304,6 +321,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
     sent_at = peer.heartbeats.pop(sequence)
     if reply is None:
         peer.heartbeat_failures += 1
+        peer.round_trip_s = math.inf
         peer.heartbeat_at = max(peer.heartbeat_at, now + backoff(s, peer.heartbeat_failures))
         return
     if isinstance(reply, AppendEntriesResponse) and reply.term > s.term:
@@ -312,6 +330,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
     record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
         lease.record_ack(peer, sequence, sent_at)
+        peer.round_trip_s = now - sent_at
         peer.log_state = reply.log_state
         peer.cannot_connect = reply.cannot_connect
         peer.last_log = reply.last_log

@@ -126,6 +126,8 @@ class Peer(MutableRecord):
     """
     commit_at: float | None = None
     """When to send the commit index without entries; None if that is not scheduled."""
+    round_trip_s: float = float("inf")
+    """How long the last heartbeat took. It is infinite if that one failed."""
     leased_at: float = float("-inf")
     """The send time of the newest request that the peer accepted as our follower.
 
@@ -398,6 +400,8 @@ class State(MutableRecord):
     """The last term in which we proposed a log ID."""
     heartbeat_round_at: float = float("-inf")
     """When the next round of heartbeats is due."""
+    read_at: float = float("-inf")
+    """When a read last asked for the lease."""
     busy_at: float = float("-inf")
     """When several entries or `verify` calls were last waiting for a quorum at the same time."""
     released: int = 0
