@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.keys import uuid_key
 from pyconsul_agent.state.schema import Tombstone
 from pyconsul_agent.state.store import Store, Txn
-from pyconsul_agent.state.table import prefix_end
+from pyconsul_agent.state.table import SCAN_SLICE_ROWS, prefix_end
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.kv import DirEntry
@@ -26,6 +27,7 @@ Their own indexes would be too low for an emptied subtree.
 
 
 # --- reads ----------------------------------------------------------------------------------------------------
+_MODIFY_INDEX = attrgetter("modify_index")
 
 
 def get(store: Store, watch: WatchSet, key: bytes) -> tuple[int, DirEntry | None]:
@@ -36,13 +38,20 @@ def get(store: Store, watch: WatchSet, key: bytes) -> tuple[int, DirEntry | None
 
 
 def list_prefix(store: Store, watch: WatchSet, prefix: bytes) -> Steps[tuple[int, list[DirEntry]]]:
-    """Return the index of a subtree, including deletions, and its rows in key order."""
+    """Return the index of a subtree, including deletions, and its rows in key order.
+
+    compat: a wait on an empty subtree also ends when one of the most similar keys changes, because Consul watches the
+    nearest node of a radix tree. Spring waits on several prefixes in turn, most of them empty, and relies on that.
+    """
     watch.prefix(KVS, prefix)
     rows = yield from store.tables.kvs.scan_in_steps(prefix)
     if not prefix:
         return store.index(KVS, TOMBSTONES), rows
     tombstones = yield from store.tables.tombstones.scan_in_steps(prefix)
-    index = max([row.modify_index for row in rows] + [tombstone.index for tombstone in tombstones], default=0)
+    if not rows and not tombstones:
+        watch.prefix(KVS, store.tables.kvs.shared_prefix(prefix))
+    row_indexes = yield from in_slices(rows, lambda part: [max(map(_MODIFY_INDEX, part), default=0)], SCAN_SLICE_ROWS)
+    index = max([*row_indexes, *(tombstone.index for tombstone in tombstones)])
     if tombstones and not rows:
         index = max(index, store.index(TREE_DELETION_INDEX))
     return index or store.index(KVS, TOMBSTONES), rows
@@ -58,7 +67,7 @@ def list_keys(store: Store, watch: WatchSet, prefix: bytes, separator: bytes) ->
                 key if (position := key.find(separator, len(prefix))) < 0 else key[: position + len(separator)]
                 for key in keys
             ]
-        return [key.decode("utf-8", "surrogateescape") for key in keys]
+        return [key.decode("utf-8", "surrogateescape") for key in dict.fromkeys(keys)]
 
     index, rows = yield from list_prefix(store, watch, prefix)
     key_names = yield from in_slices(rows, names, LARGE_ROW_COUNT)

@@ -98,6 +98,11 @@ class _RecordingTable(Generic[RowT]):
         self._reads.add(("get", (key,), row), BYTES_PER_READ)
         return row
 
+    def shared_prefix(self, prefix: bytes) -> bytes:
+        result = self._table.shared_prefix(prefix)
+        self._reads.add(("shared_prefix", (prefix,), result), BYTES_PER_READ)
+        return result
+
     def scan(self, prefix: bytes = b"") -> list[RowT]:
         return self._record_scan(prefix, self._table.scan(prefix))
 

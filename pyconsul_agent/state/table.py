@@ -143,6 +143,12 @@ class Table(Generic[RowT]):
         """Return whether any key has `prefix`."""
         return next(self._key_order.irange(prefix, prefix_end(prefix), inclusive=(True, False)), None) is not None
 
+    def shared_prefix(self, prefix: bytes) -> bytes:
+        """Return the longest start of `prefix` that any key has."""
+        position = self._key_order.bisect_left(prefix)
+        neighbors = self._key_order[max(position - 1, 0) : position + 1]
+        return prefix[: max((_shared_length(key, prefix) for key in neighbors), default=0)]
+
     def scan(self, prefix: bytes = b"") -> list[RowT]:
         """Return the rows whose keys have `prefix`, in key order."""
         return list(self._rows_of(self.keys(prefix)))
@@ -266,6 +272,11 @@ class Table(Generic[RowT]):
 
     def _total_size(self, rows: Iterable[RowT]) -> int:
         return 0 if self._size_of is None else sum(map(self._size_of, rows))
+
+
+def _shared_length(first: bytes, second: bytes) -> int:
+    differences = (position for position, (one, other) in enumerate(zip(first, second, strict=False)) if one != other)
+    return next(differences, min(len(first), len(second)))
 
 
 def _add_to_index(entries: Index, key: bytes, index_keys: Iterable[bytes]) -> None:

@@ -107,6 +107,10 @@ class _VisibleKeys(VisibleRows[Any]):
             return self._table.scan_in_steps(prefix)
         return super().scan_in_steps(prefix)
 
+    def shared_prefix(self, prefix: bytes) -> bytes:
+        """Include hidden keys. The result only selects the changes that wake a query, as in Consul."""
+        return self._table.shared_prefix(prefix)
+
     def _hides_all_under(self, prefix: bytes) -> bool:
         return self._view.rights.keys.highest_level_under(prefix) < READ
 
