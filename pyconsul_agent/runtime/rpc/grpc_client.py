@@ -24,7 +24,7 @@ from h2.exceptions import ProtocolError
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers
@@ -93,7 +93,13 @@ class GRPCPool:
         self._connections.clear()
 
     async def _connection(self, server: ServerAddress) -> _Connection:
+        """Return the connection to a server. Calls that start together pass here one per event loop iteration.
+
+        That keeps the loop responsive when thousands of subscriptions move to another server, because `h2` counts all
+        open streams for each new one.
+        """
         async with self._dial_locks.setdefault(server, asyncio.Lock()):
+            await sleep(0)
             connection = self._connections.get(server)
             if connection is None or not connection.usable:
                 connection = await self._dial(server)
