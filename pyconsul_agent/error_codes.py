@@ -88,6 +88,7 @@ class ErrorCode(enum.StrEnum):
     DIAL_FAILED = enum.auto()
     IO_TIMEOUT = enum.auto()
     OWN_CONNECTION_CLOSED = enum.auto()
+    SERVER_STOPPING = enum.auto()
     STREAM_CLOSED = enum.auto()
     TLS_ALERT_RECEIVED = enum.auto()
     TLS_FAILED = enum.auto()
@@ -181,6 +182,7 @@ _PATTERN_SOURCES = {
     ErrorCode.DIAL_FAILED: r"\Adial ",
     ErrorCode.IO_TIMEOUT: r"i/o timeout\Z",
     ErrorCode.OWN_CONNECTION_CLOSED: r"\Arpc error making call: EOF\Z",
+    ErrorCode.SERVER_STOPPING: "No cluster leader: the server is stopping",
     ErrorCode.STREAM_CLOSED: r"(\A|: )EOF\Z|stream closed|session shutdown",
     ErrorCode.TLS_ALERT_RECEIVED: "remote error",
     ErrorCode.TLS_FAILED: "x509: |tls: ",

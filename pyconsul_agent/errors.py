@@ -10,6 +10,7 @@
     │   ├── Disconnected        the connection failed, not the call (outcome unknown)
     │   ├── Retryable           nothing was done, and the cause may be temporary
     │   │   └── NoLeader        "No cluster leader"
+    │   │       └── ServerStopping  a server that leaves or stops refused the call
     │   ├── NotLeader           "node is not the leader"
     │   ├── NoServers           "No known Consul servers"
     │   ├── NoPathToDatacenter  "No path to datacenter"
@@ -230,6 +231,13 @@ class NoLeader(Retryable):
         super().__init__(text)
 
 
+class ServerStopping(NoLeader):
+    """The server is leaving or stopping, and refused the call. Consul's agents see a missing leader, and retry too."""
+
+    def __init__(self, text: str = "No cluster leader: the server is stopping") -> None:
+        super().__init__(text)
+
+
 class NotLeader(RPCError):
     """This server is not the leader, so the call had no effect."""
 
@@ -289,6 +297,7 @@ _CLASS_BY_CODE: dict[ErrorCode, type[RPCError]] = {
     ErrorCode.SIGNING_RATE_LIMITED: SigningRateLimited,
     ErrorCode.RPC_RATE_LIMITED: TooManyCalls,
     ErrorCode.LEADER_BUSY: LeaderBusy,
+    ErrorCode.SERVER_STOPPING: ServerStopping,
     ErrorCode.NO_LEADER: NoLeader,
     ErrorCode.RECHUNKING: Retryable,
     ErrorCode.NO_PATH_TO_DATACENTER: NoPathToDatacenter,

@@ -447,7 +447,8 @@ class Agent:
     async def stop(self, *, silently: bool = False) -> None:
         """Stop all components in order and release their resources. Idempotent.
 
-        In-flight HTTP requests get a 500 response unless `silently` is set.
+        A server first hands over its work, and HTTP requests that are still in flight get a 500 response. `silently`
+        skips both, as a crash would.
         """
         self._log.event("shutdown_requested")
         await self._tasks.close()
@@ -460,6 +461,8 @@ class Agent:
         await self._grpc.stop()
         await self._cache.close()
         await self._registry.stop()
+        if not (silently or isinstance(self.delegate, ClientNode)):
+            await self.delegate.drain()
         await self.delegate.shutdown()
         self._metrics.close()
         self._log.event("shutdown_complete")

@@ -6,6 +6,7 @@ Calls that only the leader can serve go to the server chosen by `leader_hint`, a
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
@@ -26,6 +27,7 @@ from pyconsul_agent.errors import (
     Retryable,
     RPCError,
     RPCRateExceeded,
+    ServerStopping,
     TooManyCalls,
     UnknownMethod,
     Unsent,
@@ -33,6 +35,7 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.retries import Retries, is_interruption
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
@@ -158,9 +161,9 @@ class Router:
 
         If `wait_for_leader` is false, do not wait for a leader, and ask each server only once.
         """
-        is_read = isinstance(request, QueryOptions)
         choose_server = self.probable_leader if _goes_to_leader(method, request) else self.first
-        first_attempt_at = self._clock.monotonic()
+        started_at = asyncio.get_running_loop().time()
+        retries: Retries[RequestT] | None = None
         unreached_servers: tuple[ServerAddress, ...] = ()
         skipped_servers: tuple[ServerAddress, ...] = ()
         while True:
@@ -168,6 +171,8 @@ class Router:
             if server is None:
                 raise NoServers
             self._count_call()
+            if retries is not None:
+                request = retries.next_request()
             try:
                 reply = await self._pool.call(server, method, request)
                 if self.lacks_leader and getattr(reply, "known_leader", False):
@@ -175,8 +180,11 @@ class Router:
                 return reply
             except RPCError as error:
                 self._log.debug("RPC failed", method=method.name, server=str(server), error=str(error))
-                elapsed_s = self._clock.monotonic() - first_attempt_at
-                can_retry = self.should_retry(server, error, elapsed_s, is_read=is_read)
+                retries = retries or Retries(request, started_at)
+                if retries.note_failure(was_interrupted=is_interruption(error)):
+                    unreached_servers = ()
+                elapsed_s = retries.waited_s
+                can_retry = self._note_failure(server, error, elapsed_s, is_read=method.is_repeatable)
                 if method.is_ours and isinstance(error, UnknownMethod):
                     skipped_servers += (server,)
                     if self._first_server_except(skipped_servers):
@@ -188,7 +196,7 @@ class Router:
                     if self._first_server_except(skipped_servers) and elapsed_s < self._hold_timeout_s:
                         continue
                     raise
-                if isinstance(error, Unsent) and elapsed_s < self._hold_timeout_s:
+                if isinstance(error, Unsent | ServerStopping) and elapsed_s < self._hold_timeout_s:
                     unreached_servers += (server,)
                     if self._list.first not in (None, *unreached_servers):
                         continue  # compat: Consul fails a call to a stopped server, even if others would respond
@@ -209,9 +217,13 @@ class Router:
             raise RPCRateExceeded
 
     def should_retry(self, server: ServerAddress, error: RPCError, elapsed_s: float, *, is_read: bool = True) -> bool:
-        """Move away from a server after a failure, and return whether to retry a call that started `elapsed_s` ago."""
+        """Move away from a server after a call's first attempt has failed, and return whether to retry the call."""
+        return self._note_failure(server, error, 0.0 if is_interruption(error) else elapsed_s, is_read=is_read)
+
+    def _note_failure(self, server: ServerAddress, error: RPCError, elapsed_s: float, *, is_read: bool) -> bool:
+        """Move away from a server, and return whether to retry a call that has waited `elapsed_s` for a server."""
         self._list.mark_failed(server)
-        if _is_own_connection_lost(error):
+        if _is_own_connection_lost(error) or isinstance(error, ServerStopping):
             self._list.deprioritize(server)
         if _is_server_specific(error):
             self._leader_hint.drop(server)

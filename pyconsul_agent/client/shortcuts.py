@@ -7,9 +7,12 @@ from typing import Any
 
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.error_codes import ErrorCode, has_code
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.rate import TokenBucket
-from pyconsul_agent.runtime.rpc.pool import RPCPool
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.relay import Relay
+from pyconsul_agent.runtime.rpc.retries import LOOKUP_METHODS, LOOKUP_TIMEOUT_S
 from pyconsul_agent.structs.methods import KVS_APPLY, Method
 from pyconsul_agent.telemetry.meters import RPCMeter
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
@@ -27,6 +30,9 @@ class ClientReads:
         self.datacenter = datacenter
         self._leader_relay = make_relay(server=router.probable_leader)
         self._any_server_relay = make_relay(server=router.first)
+        self._lookup_relay = make_relay(
+            server=router.first, retries=self._should_retry_lookup, timeout_s=LOOKUP_TIMEOUT_S
+        )
         self._bucket = bucket
         self._router = router
         self.decode = pool.decoder.decode
@@ -35,8 +41,15 @@ class ClientReads:
         return self._bucket.is_unlimited and (stale or not self._router.lacks_leader)
 
     def forward(self, name: str, body: bytes, stale: bool, on_reply: ReplyCallback) -> None:
-        relay = self._any_server_relay if stale else self._leader_relay
-        relay.forward(name, body, on_reply)
+        if not stale:
+            self._leader_relay.forward(name, body, on_reply)
+        elif name in LOOKUP_METHODS:
+            self._lookup_relay.forward(name, body, on_reply)
+        else:
+            self._any_server_relay.forward(name, body, on_reply)
+
+    def _should_retry_lookup(self, server: ServerAddress, error: RPCError, elapsed_s: float) -> bool:
+        return self._router.should_retry(server, error, elapsed_s) or has_code(error, ErrorCode.IO_TIMEOUT)
 
     def key(self, key: bytes, secret: str, stale: bool) -> None:
         return None

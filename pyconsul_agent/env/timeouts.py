@@ -10,11 +10,14 @@ from __future__ import annotations
 
 import asyncio
 import asyncio.tasks
+from collections.abc import Callable
 from types import TracebackType
 from typing import Self
 
 sleep = asyncio.tasks.sleep
 """A private reference to `asyncio.sleep`, so that a test that mocks it does not make an embedded agent spin."""
+
+POLL_S = 0.005
 
 
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only
@@ -48,3 +51,12 @@ def timeout(delay_s: float | None) -> Timeout:
 def timeout_at(deadline: float | None) -> Timeout:
     """Like `asyncio.timeout_at`: raise TimeoutError if the block is still running at loop time `deadline`."""
     return Timeout(deadline)
+
+
+async def poll_until(condition: Callable[[], object], deadline: float) -> None:
+    """Wait until `condition()` is true, or until loop time `deadline`.
+
+    This is for rare, short waits on state that changes with every request, where a `Notifier` would slow those down.
+    """
+    while not condition() and asyncio.get_running_loop().time() < deadline:
+        await sleep(POLL_S)

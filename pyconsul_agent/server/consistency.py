@@ -23,7 +23,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import Timeout, timeout
-from pyconsul_agent.errors import NoLeader, RaftError, RPCError
+from pyconsul_agent.errors import LeadershipLost, NoLeader, NotLeader, RaftError, RPCError
 from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire import netrpc
@@ -106,6 +106,8 @@ class Consistency:
         """Prove by a quorum round that this server is the leader, and wait until it has caught up. Raises RPCError."""
         try:
             await self.leadership.verify()
+        except (LeadershipLost, NotLeader) as error:
+            raise NotProven from error
         except RaftError as error:
             raise RPCError(str(error)) from error
         loop = asyncio.get_running_loop()

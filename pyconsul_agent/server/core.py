@@ -27,6 +27,7 @@ from pyconsul_agent.server.datacenters import Datacenters
 from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.evidence.collector import EvidenceCollector
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
+from pyconsul_agent.server.write_gate import WriteGate
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD
@@ -51,6 +52,7 @@ class Core(Record):
     store: Store
     machine: StateMachine
     raft: RaftNode
+    write_gate: WriteGate
     agreed_time: AgreedTime
     evidence: EvidenceCollector
     history: JournalLifecycle
@@ -118,6 +120,7 @@ def make_core(
         store=store,
         machine=machine,
         raft=raft,
+        write_gate=WriteGate(raft.has_proposals),
         agreed_time=agreed_time,
         evidence=EvidenceCollector(config, raft, directory, dialer, env.clock, log.named("evidence")),
         history=JournalLifecycle(config, env, machine, raft, ask, log.named("history"), agreed_time),

@@ -1,4 +1,4 @@
-"""Removes a server gracefully from its cluster, in the same order of steps as Consul.
+"""Removes a server gracefully from its cluster, in the same order of steps as Consul. `drain` releases its callers.
 
 Nothing here raises: a step that cannot be completed is logged.
 """
@@ -6,7 +6,7 @@ Nothing here raises: a step that cannot be completed is logged.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock
@@ -15,6 +15,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NoSuccessor, RaftError, RPCError
 from pyconsul_agent.server.protocols import Membership
+from pyconsul_agent.server.write_gate import TRANSFERRING_ERROR, WriteGate
 from pyconsul_agent.structs.raft import Suffrage
 
 REMOVAL_GRACE_S = 5.0
@@ -50,8 +51,17 @@ class GracefulLeave:
     """Carries out one server's graceful leave. `node_id` and `address` (`ip:port`) identify that server."""
 
     def __init__(
-        self, consensus: Consensus, clock: Clock, log: Log, *, node_id: str, address: str, drain_s: float
+        self,
+        consensus: Consensus,
+        gate: WriteGate,
+        clock: Clock,
+        log: Log,
+        *,
+        node_id: str,
+        address: str,
+        drain_s: float,
     ) -> None:
+        self._gate = gate
         self._consensus = consensus
         self._clock = clock
         self._log = log
@@ -59,12 +69,13 @@ class GracefulLeave:
         self._address = address
         self._drain_s = drain_s
 
-    async def run(self, pools: Sequence[Pool], on_left: Callable[[], None]) -> None:
-        """Transfer leadership, leave `pools`, drain, and wait to be removed from raft.
+    async def run(self, pools: Sequence[Pool], release_callers: Callable[[], Awaitable[None]]) -> None:
+        """Transfer leadership, release the callers, leave `pools`, drain, and wait to be removed from raft.
 
-        `on_left` is called once the leave has been announced in all pools. The announcements propagate during the
-        drain, which halves the time that Consul takes. The wait for removal also overlaps the drain, because it can be
-        futile if the remaining servers have no quorum, and `docker stop` allows only 10 s in total.
+        The callers come before the pools, because an agent that learns of the leave closes its connection, even under
+        a write. The announcements propagate during the drain, which halves the time that Consul takes. The wait for
+        removal also overlaps the drain, because it can be futile if the remaining servers have no quorum, and
+        `docker stop` allows only 10 s in total.
         """
         removal_deadline = self._clock.monotonic() + REMOVAL_TIMEOUT_S
         self._consensus.leave()
@@ -73,16 +84,16 @@ class GracefulLeave:
         tasks = TaskOwner(self._log)
         tasks.start(self._keep_transferring_leadership(), "leadership transfer while leaving")
         try:
-            await self._leave_and_drain(pools, on_left, removal_deadline)
+            await self._leave_and_drain(pools, release_callers, removal_deadline)
         finally:
             await tasks.close()
 
     async def _leave_and_drain(
-        self, pools: Sequence[Pool], on_left: Callable[[], None], removal_deadline: float
+        self, pools: Sequence[Pool], release_callers: Callable[[], Awaitable[None]], removal_deadline: float
     ) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
+        await release_callers()
         was_member_flags = await self._announce_leave(pools)
-        on_left()
         steps = [pool.finish_leave() for pool, was_member in zip(pools, was_member_flags, strict=True) if was_member]
         if not self._consensus.is_leader:
             steps.append(self._wait_until_removed(min(self._clock.monotonic() + REMOVAL_GRACE_S, removal_deadline)))
@@ -102,7 +113,8 @@ class GracefulLeave:
 
     async def _transfer_leadership(self) -> None:
         try:
-            await self._consensus.transfer_leadership()
+            async with self._gate.holding(TRANSFERRING_ERROR):
+                await self._consensus.transfer_leadership()
         except NoSuccessor:
             self._log.info("the other servers are leaving too, keeping leadership")
         except (RaftError, RPCError) as error:

@@ -22,24 +22,27 @@ from pyconsul_agent.env.large_reads import reserve, run_in_turn
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import (
     DecodeError,
-    LeadershipTransferInProgress,
     NoLeader,
     NotLeader,
     RaftError,
     Retryable,
     RPCError,
+    ServerStopping,
     Unsent,
     as_rpc_error,
 )
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
+from pyconsul_agent.runtime.rpc.retries import LOOKUP_METHODS, LOOKUP_TIMEOUT_S, Retries, is_interruption
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
 from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard
 from pyconsul_agent.server.unsupported_requests import decode_call
+from pyconsul_agent.server.write_gate import RESTORING_ERROR, TRANSFERRING_ERROR, WriteGate
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import Method, Where
 from pyconsul_agent.structs.query_key import LIST_METHODS
@@ -52,8 +55,6 @@ from pyconsul_agent.wire.sliced import encode_in_steps
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
 
-RESTORING_ERROR = "a snapshot is being restored"
-"""The error for requests during a restore. Consul has none, and serves the restored state before it is committed."""
 EXPECTED_ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
 
@@ -66,8 +67,11 @@ class CallForwarder(Protocol):
     async def to_leader(self, name: str, body: bytes) -> bytes:
         """Forward a call to the leader, and return its reply. Raises NoLeader, LeaderNotTracked or RPCError."""
 
-    async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
-        """Forward a call to a server in that datacenter, and return its reply. Raises RPCError."""
+    async def to_datacenter(self, datacenter: str, name: str, body: bytes, timeout_s: float = 0.0) -> bytes:
+        """Forward a call to a server in that datacenter, by default with the pool's timeout. Raises RPCError."""
+
+    def server_count(self, datacenter: str) -> int:
+        """Return the number of known servers in another datacenter."""
 
 
 class _Remote(Record):
@@ -79,8 +83,8 @@ class _Remote(Record):
 class Dispatcher:
     """Routes calls to this server's endpoints or to other servers.
 
-    * `is_leaving`: whether this server is leaving. Calls that need the leader then fail immediately, so that clients
-      switch to another server.
+    * `is_stray`: whether this server may belong to another cluster. Calls that need the leader then fail immediately,
+      so that clients switch to another server. They also do once `write_gate` is closed.
     * `settled`: False while a restore may still be undone. Not even stale reads see that state (P4). It has no default,
       because omitting it by mistake would let such reads through.
     * `is_caught_up`: False while a server replays its log after starting. Until then, stale reads go to the leader.
@@ -102,7 +106,8 @@ class Dispatcher:
         off: Mapping[str, str] = NO_DISABLED_SERVICES,
         datacenter: str,
         primary_datacenter: str = "",
-        is_leaving: Callable[[], bool] = lambda: False,
+        write_gate: WriteGate | None = None,
+        is_stray: Callable[[], bool] = lambda: False,
         is_transferring: Callable[[], bool] = lambda: False,
         settled: Callable[[], bool],
         is_caught_up: Callable[[], bool] = lambda: True,
@@ -124,7 +129,8 @@ class Dispatcher:
         self._leader_wait = wait
         self._datacenter = datacenter
         self._primary_datacenter = primary_datacenter or datacenter
-        self._is_leaving = is_leaving
+        self._gate = write_gate or WriteGate()
+        self._is_stray = is_stray
         self._is_transferring = is_transferring
         self._is_state_settled = settled
         self._caught_up = is_caught_up
@@ -135,7 +141,8 @@ class Dispatcher:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
         endpoint = self._find_endpoint(method.name)
         try:
-            outcome = await self._route_call(endpoint, request, None)
+            route = self._route_call if method.is_repeatable else self._route_write
+            outcome = await route(endpoint, request, None)
         except RaftError as error:
             raise as_rpc_error(error) from error
         if not isinstance(outcome, _Remote):
@@ -154,7 +161,8 @@ class Dispatcher:
             request = decode_call(endpoint.method, body)
         except DecodeError as error:
             raise RPCError(netrpc.decoder_error_text(error.reason)) from error
-        outcome = await self._route_call(endpoint, request, body)
+        route = self._route_call if endpoint.method.is_repeatable else self._route_write
+        outcome = await route(endpoint, request, body)
         if isinstance(outcome, _Remote):
             return outcome.body
         if method_name in LIST_METHODS:
@@ -195,7 +203,7 @@ class Dispatcher:
         """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
             return self._has_state and self._is_state_settled()
-        return self._consistency.is_current() and not self._is_leaving()
+        return self._consistency.is_current() and not (self._gate.is_closed or self._is_stray())
 
     def would_wait_for_leader(self, request: object) -> bool:
         """Return whether a read would have to wait for a leader when none is likely to be elected soon."""
@@ -210,11 +218,13 @@ class Dispatcher:
 
     def forwards_reads(self) -> bool:
         """Return whether default reads must be forwarded to another server."""
-        return not self._leadership.is_leader and not self._is_leaving()
+        return not self._leadership.is_leader and not (self._gate.is_closed or self._is_stray())
 
     def can_serve_writes(self) -> bool:
         """Return whether a write for this datacenter would be proposed here."""
-        return self._leadership.is_leader and not (self._is_leaving() or self._is_transferring())
+        if self._gate.is_closed or self._gate.hold_reasons:
+            return False
+        return self._leadership.is_leader and not (self._is_stray() or self._is_transferring())
 
     async def prove(self) -> None:
         """Confirm with a quorum that this server is the leader, and wait until it has caught up. Raises RPCError."""
@@ -254,9 +264,20 @@ class Dispatcher:
             raise RPCError(netrpc.unknown_method_text(name, self._service_names))
         return endpoint
 
+    async def _route_write(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
+        """Route a call that cannot be repeated. A server that stops must either finish or refuse it."""
+        if self._gate.is_closed and endpoint.method.where is not Where.LOCAL:
+            raise NoLeader if body is None else ServerStopping
+        self._gate.accepted_count += 1
+        try:
+            return await self._route_call(endpoint, request, body)
+        finally:
+            self._gate.accepted_count -= 1
+
     async def _route_call(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Route a call, and return its reply or a `_Remote`. `body` is the encoded request, if it arrived encoded."""
         method = endpoint.method
+        started_at = asyncio.get_running_loop().time() if method.is_read and request.min_query_index else None
         if self._is_local_read(endpoint, request):
             # The common case is inlined, because each of thousands of blocked reads keeps every frame down to its wait.
             try:
@@ -267,8 +288,10 @@ class Dispatcher:
                     await self._consistency.confirm()
                 return self._with_meta(method, reply)
             except RPCError as error:
-                if not isinstance(error, NotLeader) and not error.may_retry(is_read=True):
+                if not isinstance(error, NotLeader) and not error.may_retry(is_read=method.is_repeatable):
                     raise
+            if started_at is not None:
+                request, body = _next_attempt(Retries(request, started_at), request, body)
         if not method.may_be_stale:
             request = replace(request, allow_stale=False, require_consistent=True)
             body = None
@@ -278,8 +301,8 @@ class Dispatcher:
         datacenter = getattr(request, "datacenter", "")
         if method.where is not Where.LOCAL and datacenter and datacenter != self._datacenter:
             outgoing_request = self._strip_local_token(request)
-            body = _encoded_request(outgoing_request, body if outgoing_request is request else None)
-            return _Remote(await self._forwarder.to_datacenter(datacenter, method.name, body))
+            body = body if outgoing_request is request else None
+            return _Remote(await self._forward_to_datacenter(method, outgoing_request, body))
         if method.where not in (Where.FORWARD, Where.PRIMARY):
             return self._with_meta(method, await endpoint.run(request))
         is_stale = method.is_read and request.allow_stale
@@ -287,7 +310,7 @@ class Dispatcher:
             # A restore replaces the local state before it is committed. If the leader then fails, the restore is
             # undone, and a read served in between would have returned data that the cluster never had.
             if not self._is_state_settled():
-                raise RPCError(RESTORING_ERROR)
+                await self._wait_until_settled()
             await self._consistency.verify_before_read(request)
             return self._with_meta(method, await endpoint.run(request))
         if is_stale and body is not None and not self._leadership.leader_address:
@@ -301,11 +324,47 @@ class Dispatcher:
         """Whether there is a state to serve stale reads from. compat: Consul only requires contact with a leader."""
         return (self._leadership.is_leader or self._leadership.last_contact_s is not None) and self._caught_up()
 
+    async def _wait_until_settled(self) -> None:
+        """Wait until a restore is committed or undone. Raises RPCError after the hold timeout."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._leader_wait.timeout_s
+        while not self._is_state_settled():
+            if loop.time() >= deadline:
+                raise RPCError(RESTORING_ERROR)
+            await self._leader_wait.pause(self._leader_wait.notifier.version)
+
+    async def _forward_to_datacenter(self, method: Method[Any, Any], request: Any, body: bytes | None) -> bytes:
+        """Forward a call to another datacenter. If its server is gone or stopping, try each of the others once.
+
+        compat: Consul tries one server. There is no pause here, so a datacenter that is down is still reported at once.
+        """
+        retries = Retries(request, asyncio.get_running_loop().time())
+        datacenter = request.datacenter
+        is_lookup = method.name in LOOKUP_METHODS and request.allow_stale and not request.min_query_index
+        timeout_s = LOOKUP_TIMEOUT_S if is_lookup and self._forwarder.server_count(datacenter) > 1 else 0.0
+        failure_count = 0
+        while True:
+            try:
+                body = _encoded_request(request, body)
+                return await self._forwarder.to_datacenter(datacenter, method.name, body, timeout_s)
+            except RPCError as error:
+                was_interrupted = is_interruption(error) or (timeout_s > 0 and has_code(error, ErrorCode.IO_TIMEOUT))
+                is_safe = isinstance(error, Unsent | ServerStopping) or (was_interrupted and method.is_repeatable)
+                failure_count = 1 if retries.note_failure(was_interrupted=was_interrupted) else failure_count + 1
+                has_tried_all = failure_count >= self._forwarder.server_count(datacenter)
+                if not is_safe or has_tried_all or retries.waited_s >= self._leader_wait.timeout_s:
+                    raise
+            request, body = _next_attempt(retries, request, body)
+            timeout_s = 0.0
+
     async def _serve_at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
-        first_failure_at: float | None = None
+        retries = Retries(request, asyncio.get_running_loop().time())
+        is_own_call = body is None
         while True:
-            if self._is_leaving():
+            if self._gate.is_closed:
+                raise NoLeader if is_own_call else ServerStopping
+            if self._is_stray():
                 raise NoLeader
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.
@@ -318,20 +377,20 @@ class Dispatcher:
                     return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
                 if (reply := await self._forward_blocking_query(endpoint.method.name, body)) is not None:
                     return _Remote(reply)
-                continue
+                failure: RPCError = NoLeader()
             # Unsent: the leader has died, and raft has not noticed yet. The call never left, so even a write can be
             # retried.
             except (LeaderNotTracked, Unsent) as error:
-                failure: RPCError = error
+                failure = error
             except RPCError as error:
-                if not error.may_retry(is_read=endpoint.method.is_read):
+                if not error.may_retry(is_read=endpoint.method.is_repeatable):
                     raise
                 failure = error
-            now = asyncio.get_running_loop().time()
-            first_failure_at = now if first_failure_at is None else first_failure_at
-            if now - first_failure_at >= self._leader_wait.timeout_s:
+            retries.note_failure(was_interrupted=True)
+            if retries.waited_s >= self._leader_wait.timeout_s:
                 raise failure
             await self._leader_wait.pause(seen_version)
+            request, body = _next_attempt(retries, request, body)
 
     async def _forward_blocking_query(self, name: str, body: bytes) -> bytes | None:
         """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
@@ -351,10 +410,8 @@ class Dispatcher:
         """Run the endpoint here. Raises NotProven if a read cannot be proven current. That is safe to retry."""
         method = endpoint.method
         consistency = self._consistency
-        if method.write and self._is_transferring():
-            # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
-            # that makes several log entries could lose leadership after the first, and could then not be repeated.
-            raise Retryable(str(LeadershipTransferInProgress()))
+        if method.write:
+            return self._with_meta(method, await self._run_write(endpoint, request))
         if not method.is_read:
             return self._with_meta(method, await endpoint.run(request))
         await consistency.verify_before_read(request)
@@ -372,6 +429,19 @@ class Dispatcher:
         if not request.allow_stale and not consistency.is_current():
             await consistency.confirm()
         return self._with_meta(method, reply)
+
+    async def _run_write(self, endpoint: Endpoint, request: Any) -> Any:
+        """Run a write, or raise Retryable if it must wait for routine work."""
+        gate = self._gate
+        if gate.hold_reasons or self._is_transferring():
+            # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
+            # that makes several log entries could lose leadership after the first, and could then not be repeated.
+            raise Retryable(gate.hold_reasons[0] if gate.hold_reasons else TRANSFERRING_ERROR)
+        gate.running_count += 1
+        try:
+            return await endpoint.run(request)
+        finally:
+            gate.running_count -= 1
 
     # --- replies --------------------------------------------------------------------------------------------------
 
@@ -402,3 +472,9 @@ def _is_leader_local_read(method: Method[Any, Any]) -> bool:
 
 def _encoded_request(request: object, body: bytes | None) -> bytes:
     return msgpack.encode(request) if body is None else body
+
+
+def _next_attempt(retries: Retries[Any], request: Any, body: bytes | None) -> tuple[Any, bytes | None]:
+    """Return the request for another attempt, and its body unless it has to be encoded again."""
+    next_request = retries.next_request()
+    return next_request, body if next_request is request else None

@@ -6,7 +6,7 @@ through `ServerLookup`, which is fed by gossip.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Protocol
 
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError
@@ -29,6 +29,9 @@ class ServerLookup(Protocol):
 
     def has_datacenter(self, datacenter: str) -> bool:
         """Return whether any server in the datacenter is known, reachable or not."""
+
+    def servers_in(self, datacenter: str) -> Sized:
+        """Return the servers in another datacenter that have not left."""
 
     def route(self, datacenter: str) -> ServerAddress | None:
         """Return the server to call next in the datacenter, or None if none is alive."""
@@ -86,7 +89,7 @@ class Forwarder:
             raise LeaderNotTracked
         return await self._pool.call_raw(server, name, body, is_shared=name in SHAREABLE_METHODS)
 
-    async def to_datacenter(self, datacenter: str, name: str, body: bytes) -> bytes:
+    async def to_datacenter(self, datacenter: str, name: str, body: bytes, timeout_s: float = 0.0) -> bytes:
         """Forward a call to one server in the datacenter, without retrying. Raises NoPathToDatacenter or RPCError."""
         server = self._servers.route(datacenter)
         if server is None:
@@ -95,7 +98,11 @@ class Forwarder:
             raise NoPathToDatacenter
         self._on_cross_dc_call(datacenter)
         try:
-            return await self._pool.call_raw(server, name, body, is_shared=name in SHAREABLE_METHODS)
+            return await self._pool.call_raw(server, name, body, timeout_s, is_shared=name in SHAREABLE_METHODS)
         except RPCError:
             self._servers.failed(server)
             raise
+
+    def server_count(self, datacenter: str) -> int:
+        """Return the number of known servers in another datacenter."""
+        return len(self._servers.servers_in(datacenter))

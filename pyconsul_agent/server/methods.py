@@ -112,7 +112,7 @@ def build_endpoints(
         coordinates,
         AutopilotOperator(store, raft, blocking, server_states),
         _make_query_service(core, blocking, sorter, remote, access, gate),
-        RaftOperator(raft, raft, core.lan, server_states, config.presented),
+        RaftOperator(raft, raft, core.lan, server_states, config.presented, core.write_gate),
         UsageOperator(store, blocking, datacenter, datacenters.others, remote),
         *_mesh_services(core, blocking, consistency, connect_switch, gate, access),
         *access.families(blocking),

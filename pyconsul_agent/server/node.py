@@ -39,6 +39,7 @@ from pyconsul_agent.server.departure import GracefulLeave
 from pyconsul_agent.server.diagnosis import LeaderWatch, collect_inputs
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
+from pyconsul_agent.server.drain import Drain
 from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerGauges, cluster_gauges
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
@@ -93,7 +94,6 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         )
         self._core = core
         self._log = log
-        self._is_leaving = False
         self._is_new_founder = False
         self._stopped = False
         self._tasks = TaskOwner(log)
@@ -137,6 +137,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         core.raft.on_leader_change(self._on_leader_changed)
         self._pool_watcher = self._make_pool_watcher(core, listeners)
         self._streaming, self._rpc = self._make_port_servers(core)
+        self._drain = Drain(core.raft, core.write_gate, self._leader_wait, self._rpc, log)
 
     # --- parts ------------------------------------------------------------------------------------------------
 
@@ -209,7 +210,8 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             off={} if config.acl else {"ACL": ACLS_DISABLED_ERROR},
             datacenter=config.datacenter,
             primary_datacenter=config.primary_datacenter,
-            is_leaving=lambda: self._is_leaving or core.raft.is_stray or self._may_be_stray(),
+            write_gate=core.write_gate,
+            is_stray=lambda: core.raft.is_stray or self._may_be_stray(),
             settled=lambda: core.raft.settled,
             is_caught_up=lambda: core.raft.has_caught_up and self._state_watch.is_usable(),
             replies=core.pool.decoder,
@@ -305,7 +307,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self.tokens,
             datacenter=config.datacenter,
             call=self._service.call,
-            is_settled=lambda: core.raft.settled and self._state_watch.is_usable(),
+            is_settled=lambda: core.raft.settled and core.raft.has_caught_up and self._state_watch.is_usable(),
             leader_address=lambda: core.raft.leader_address,
         )
         certificates = None
@@ -415,6 +417,11 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         """Wait until the state from disk has been restored."""
         await self._raft.wait_restored()
 
+    async def drain(self) -> None:
+        """Hand over leadership and finish the accepted writes, so that other agents do not notice `shutdown`."""
+        if self._raft.running:
+            await self._drain.prepare_to_stop()
+
     async def shutdown(self) -> None:
         """Stop everything without leaving the cluster. Idempotent."""
         if self._stopped:
@@ -444,21 +451,20 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         local_server = self._config.raft_server
         graceful_leave = GracefulLeave(
             self._raft,
+            self._core.write_gate,
             self._core.env.clock,
             self._log,
             node_id=local_server.id,
             address=local_server.address,
             drain_s=self._config.leave_drain_s,
         )
-        await graceful_leave.run([pool for pool in (self._wan, self._lan) if pool is not None], self._mark_leaving)
+        pools = [pool for pool in (self._wan, self._lan) if pool is not None]
+        await graceful_leave.run(pools, self._drain.release_callers)
 
     # --- callbacks --------------------------------------------------------------------------------------------
 
     def _knows_other_servers(self) -> bool:
         return any(server_id != self._config.node_id for server_id in self._search.names())
-
-    def _mark_leaving(self) -> None:
-        self._is_leaving = True
 
     def _on_leader_changed(self, address: str, id_: str) -> None:
         self._leader_watch.leader_changed(address)

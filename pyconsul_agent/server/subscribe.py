@@ -15,8 +15,8 @@ from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
-from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
+from pyconsul_agent.server.write_gate import RESTORING_ERROR
 from pyconsul_agent.state.rights import permission_basis
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
@@ -64,7 +64,8 @@ class Subscriptions:
             await self._relay_remote_events(request, send)
             return
         if not self._is_settled():
-            # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls.
+            # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls. A
+            # server that still replays its log would take a subscriber back in time.
             raise GRPCError(Status.UNAVAILABLE, RESTORING_ERROR)
         if not request.key:
             raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED_ERROR)

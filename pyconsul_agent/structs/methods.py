@@ -162,8 +162,10 @@ class Where(enum.Enum):
     """Handled by any server in the requested datacenter, and never forwarded to the leader."""
 
 
-_UNSHAREABLE_READS = ("Internal.EventFire", "PreparedQuery.Execute", "ACL.Bootstrap")
-"""Methods that look like reads but have side effects or shuffle their rows, so their replies cannot be shared."""
+_READS_WITH_EFFECTS = ("Internal.EventFire", "ACL.Bootstrap")
+"""Methods that look like reads, but must not run twice."""
+_UNSHAREABLE_READS = (*_READS_WITH_EFFECTS, "PreparedQuery.Execute")
+"""Methods whose replies cannot be shared, because they have side effects or shuffle their rows."""
 
 
 class Method(Record, Generic[RequestT, ReplyT]):
@@ -186,13 +188,17 @@ class Method(Record, Generic[RequestT, ReplyT]):
     reads_peers: bool = False
     """Whether `peer_name` in the request selects the rows that were imported from that cluster peer."""
     is_read: bool = False
-    """Whether the method takes `QueryOptions`. Such calls are counted as queries, and retried if the leader is lost."""
+    """Whether the method takes `QueryOptions`. Such calls are counted as queries."""
+    is_repeatable: bool = False
+    """Whether a call may be sent again although it may already have run."""
     is_shared: bool = False
     """Whether identical calls may share one reply."""
 
     def __post_init__(self) -> None:
         is_read = not self.write and issubclass(self.request, QueryOptions)
-        set_frozen_fields(self, is_read=is_read, is_shared=is_read and not self.name.startswith(_UNSHAREABLE_READS))
+        is_repeatable = is_read and not self.name.startswith(_READS_WITH_EFFECTS)
+        is_shared = is_read and not self.name.startswith(_UNSHAREABLE_READS)
+        set_frozen_fields(self, is_read=is_read, is_repeatable=is_repeatable, is_shared=is_shared)
 
 
 CATALOG_DEREGISTER = Method("Catalog.Deregister", DeregisterRequest, Empty, write=True, metric="catalog.deregister")

@@ -233,11 +233,17 @@ class Session:
         if not stream.must_syn:
             self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
 
-    def go_away(self) -> None:
-        """Ask the peer not to open new streams. Any streams that it opens anyway are reset."""
-        if not self._sent_go_away:
+    def go_away(self, now: float) -> None:
+        """Ask the peer not to open new streams. Those that are already on their way are still accepted."""
+        if not self._sent_go_away and self._end_reason is None:
             self._sent_go_away = True
             self._queue_control_frame(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
+            self._queue_control_frame(self._pings.ping(now))
+
+    @property
+    def is_go_away_in_transit(self) -> bool:
+        """Whether the peer may not have received the go-away yet. Its response to the following ping proves that."""
+        return self._sent_go_away and self._pings.outstanding is not None and self._end_reason is None
 
     def end(self, reason: str = "session shutdown") -> None:
         """End the session from this side."""
@@ -491,7 +497,7 @@ class Session:
     def _on_syn(self, number: int) -> None:
         if number == 0 or number in self._streams:
             self.end("duplicate stream" if number else "stream 0 cannot be opened")
-        elif self._is_client or self._sent_go_away or self._unaccepted_count >= ACCEPT_BACKLOG:
+        elif self._is_client or self._unaccepted_count >= ACCEPT_BACKLOG:
             self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
         else:
             self._streams[number] = _Stream(number, accepted=False)

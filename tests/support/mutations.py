@@ -207,7 +207,7 @@ MUTANTS = (
     Mutant("shared_call_left_too_early", "runtime/rpc/session.py", "(call := unsent.get((name, body))) is not None:", "(call := unsent.get((name, body)) or next((sent for sent in self._deadlines if sent.name == name == 'KVS.Get'), None)) is not None:", "reads"),
     Mutant("late_watcher_given_an_old_reply", "runtime/rpc/shared_waits.py", "outcome = await self._call(method, _non_blocking(request))", "outcome = reply", "waits"),
     Mutant("row_answered_after_the_lease", "server/dispatch.py", "return self._consistency.is_current() and", "return self._leadership.is_leader and", "reads"),
-    Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_read", "is_read=True", "server"),
+    Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_repeatable", "is_read=True", "server"),
     Mutant("shortcut_shows_other_flags", "interfaces/http/server/key_reads.py", "        row.flags,\n", "        row.flags // 2,\n", "shortcuts"),
     Mutant("shortcut_sends_other_flags", "wire/read_shortcuts.py", 'b"Flags": found.flags', 'b"Flags": found.flags // 2', "shortcuts"),
     Mutant("shortcut_reads_another_lock_index", "wire/read_shortcuts.py", "lock_index=locks,", "lock_index=0,", "shortcuts"),

@@ -341,6 +341,10 @@ class RaftNode(RaftStatus):
             self._meter.commit_time.add(seconds * 1000)
         ended(answer.error or result, seconds)
 
+    def has_proposals(self) -> bool:
+        """Return whether any command that was proposed here awaits its result."""
+        return self._proposal_limiter.is_in_use
+
     async def barrier(self) -> None:
         """Wait until all previously committed entries have been applied locally. Raises RaftError."""
         self.check_running()

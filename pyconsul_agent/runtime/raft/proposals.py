@@ -53,6 +53,11 @@ class ProposalLimiter:
         self._bytes = 0
         self._release_event = asyncio.Event()
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any capacity is reserved."""
+        return self._count > 0
+
     def reserve(self, count: int, size: int) -> bool:
         """Reserve capacity for `count` entries of `size` bytes in total, until `release`.
 

@@ -243,6 +243,11 @@ class MuxConnection:
         self.wake()
         self._wake.set()
 
+    def go_away(self) -> None:
+        """Ask the peer to make its next calls on another connection."""
+        self.session.go_away(self._clock.monotonic())
+        self.wake()
+
     def end(self, reason: str = "session shutdown") -> None:
         """End the session; `run` returns soon and closes the connection."""
         self.session.end(reason)

@@ -21,6 +21,7 @@ class Relay:
     `server` returns the server to call. `retries` receives each failure with the seconds that the call took, and
     returns whether the general path may repeat the call. `count` receives the number of finished calls, and whether
     they failed. With `shared`, equal calls in one turn of the loop are sent as one. That is only right for reads.
+    `timeout_s` replaces the pool's timeout.
     """
 
     def __init__(
@@ -32,7 +33,9 @@ class Relay:
         retries: Callable[[ServerAddress, RPCError, float], bool],
         count: Callable[[int, bool], None],
         shares_calls: bool,
+        timeout_s: float = 0.0,
     ) -> None:
+        self._timeout_s = timeout_s
         self._pool = pool
         self._log = log
         self._server = server
@@ -55,7 +58,8 @@ class Relay:
             pool.loop.call_soon(self._on_iteration_end)
         server, session, now = self._current_target
         on_done = partial(self._on_reply, server, now, on_reply)
-        session.call(name, body, pool.nonblocking_timeout_s or pool.call_timeout_s, on_done, shared=self._shares_calls)
+        timeout_s = self._timeout_s or pool.nonblocking_timeout_s or pool.call_timeout_s
+        session.call(name, body, timeout_s, on_done, shared=self._shares_calls)
 
     def _on_iteration_end(self) -> None:
         self._current_target = None

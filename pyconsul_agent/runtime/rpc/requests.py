@@ -58,6 +58,11 @@ class RequestProcessor:
         self.streams = PeerQuotas(limits.streams_max)
         self._incomplete_bytes = 0
 
+    @property
+    def is_receiving(self) -> bool:
+        """Whether only a part of some request has arrived."""
+        return self._incomplete_bytes > 0
+
     async def serve_all(
         self,
         service: RequestDispatcher,

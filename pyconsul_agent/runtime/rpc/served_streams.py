@@ -43,12 +43,12 @@ class ServedSession:
         self._active_streams: dict[_ServedStream, None] = {}
         self._ending_jobs: dict[asyncio.Future[None], None] = {}
         self._queued_streams: deque[MuxStream] = deque()
-        self._connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._on_opened)
+        self.connection = MuxConnection(reader, writer, is_client=False, clock=clock, on_stream=self._on_opened)
 
     async def run(self) -> None:
         """Serve the session until it ends, then wait for its cancelled requests."""
         try:
-            self.requests.log.debug("RPC session over", peer=self.name, reason=await self._connection.run())
+            self.requests.log.debug("RPC session over", peer=self.name, reason=await self.connection.run())
         finally:
             await asyncio.gather(*self._ending_jobs, return_exceptions=True)
 
@@ -58,7 +58,7 @@ class ServedSession:
             stream.on_lost = lambda: self._queued_streams.remove(stream)
             return
         stream.on_lost = None
-        self._connection.accept(stream)
+        self.connection.accept(stream)
         if self.requests.streams.try_acquire(self.peer[0]):
             self._active_streams[served_stream := _ServedStream(self, stream)] = None
             served_stream.listen()

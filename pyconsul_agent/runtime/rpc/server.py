@@ -20,7 +20,7 @@ from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
-from pyconsul_agent.runtime.rpc.mux import DirectReader, close_writer
+from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, close_writer
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
 from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler, ServedSession
 from pyconsul_agent.telemetry.log_limits import LimitLog
@@ -76,6 +76,7 @@ class RPCServer:
         self._tasks = TaskOwner(log)
         self._caller_connections: set[asyncio.StreamWriter] = set()
         """The connections that carry calls or subscriptions."""
+        self._sessions: dict[MuxConnection, None] = {}
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
@@ -99,9 +100,24 @@ class RPCServer:
 
     async def close(self) -> None:
         """Stop listening and abort every connection."""
+        await self.stop_listening()
+        await self._tasks.close()
+
+    async def stop_listening(self) -> None:
+        """Refuse new connections, and keep serving the open ones. Idempotent."""
         if self._listener is not None:
             await self._listener.close()
-        await self._tasks.close()
+
+    def send_go_away(self) -> None:
+        """Ask the callers to send no more calls on their open connections."""
+        for session in list(self._sessions):
+            session.go_away()
+
+    @property
+    def has_calls_in_transit(self) -> bool:
+        """Whether calls that were sent before `send_go_away` took effect may still be on their way."""
+        is_unconfirmed = any(connection.session.is_go_away_in_transit for connection in self._sessions)
+        return is_unconfirmed or self._request_processor.is_receiving
 
     # --- connections ----------------------------------------------------------------------------------------------
 
@@ -110,7 +126,7 @@ class RPCServer:
         self._connections.per_peer_max = count
 
     def abort_callers(self) -> None:
-        """Abort the connections that carry calls or subscriptions. Raft connections stay open."""
+        """Abort the connections that carry calls or subscriptions. Those for Raft and snapshots stay open."""
         for writer in list(self._caller_connections):
             writer.transport.abort()
 
@@ -141,7 +157,7 @@ class RPCServer:
             connection = await self._acceptor.begin(reader, writer, text, self._limits.handshake_timeout_s)
             if connection is not None:
                 writer = connection.writer
-                if connection.protocol != FirstByte.RAFT:
+                if connection.protocol not in (FirstByte.RAFT, FirstByte.SNAPSHOT):
                     self._caller_connections.add(writer)
                 await self._serve_protocol(connection, peer)
         except TimeoutError:
@@ -191,6 +207,11 @@ class RPCServer:
     # --- net/rpc in yamux streams ---------------------------------------------------------------------------------
 
     async def _serve_mux(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
-        await ServedSession(
+        session = ServedSession(
             self._request_processor, self._service, self._fast_path, reader, writer, peer, self._clock
-        ).run()
+        )
+        self._sessions[session.connection] = None
+        try:
+            await session.run()
+        finally:
+            del self._sessions[session.connection]

@@ -19,9 +19,9 @@ from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.pacing import WakeQueue
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import Duration, duration, seconds
+from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.requests import WAIT_DEFAULT, QueryOptions
+from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait
 from pyconsul_agent.wire import msgpack
 
 Call = Callable[[Method[Any, Any], Any], Coroutine[Any, Any, Any]]
@@ -71,7 +71,7 @@ class SharedBlockingQueries:
     async def _blocking_call(self, method: Method[Any, Any], request: QueryOptions) -> Any:
         key = (method.name, msgpack.encode(request))
         now = asyncio.get_running_loop().time
-        wait_s = seconds(request.max_query_time if request.max_query_time > 0 else WAIT_DEFAULT)
+        wait_s = wait_s_of(request)
         deadline = now() + wait_s
         while (waiters := self._waiters.get(key)) is not None:
             waiters[waiter := _Waiter()] = None
@@ -85,7 +85,7 @@ class SharedBlockingQueries:
                 return outcome
             if outcome is _NoReply.READ_NOW or now() >= deadline:
                 return await self._call(method, _non_blocking(request))
-            request = replace(request, max_query_time=duration(deadline - now()) or Duration(1))
+            request = with_wait(request, deadline - now())
         waiters = self._waiters[key] = {}
         outcome = _NoReply.READ_NOW
         try:

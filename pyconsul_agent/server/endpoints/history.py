@@ -20,7 +20,6 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.proposals import acting_as, current_actor
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.dispatch import RESTORING_ERROR
 from pyconsul_agent.server.endpoints.kvs import APPLY_FAILED
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
@@ -31,6 +30,7 @@ from pyconsul_agent.server.history.peers import PeerJournals, explain_missing_ch
 from pyconsul_agent.server.history.rows import forget_tree_note
 from pyconsul_agent.server.history.selection import Selection
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.write_gate import RESTORING_ERROR
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import to_go_time

@@ -11,6 +11,7 @@ from pyconsul_agent.server.endpoints.rpc_service import RPCService, StoreService
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.server_health import ServerState, health_reply, state_reply
 from pyconsul_agent.server.protocols import Leadership, Membership, MemberView, Proposer
+from pyconsul_agent.server.write_gate import TRANSFERRING_ERROR, WriteGate
 from pyconsul_agent.state import system
 from pyconsul_agent.state.catalog import list_nodes
 from pyconsul_agent.state.store import Store
@@ -97,7 +98,9 @@ class RaftOperator(RPCService):
         members: MemberView,
         server_states: Callable[[], Mapping[str, ServerState]] = dict,
         presented_version: Presented = REFERENCE,
+        write_gate: WriteGate | None = None,
     ) -> None:
+        self._write_gate = write_gate or WriteGate()
         self._leadership = leadership
         self._membership = membership
         self._members = members
@@ -154,7 +157,8 @@ class RaftOperator(RPCService):
         if len(voters) < 2:
             raise RPCError("cannot find peer: there is no other voter in the Raft configuration")
         try:
-            await self._membership.transfer_leadership(request.id)
+            async with self._write_gate.holding(TRANSFERRING_ERROR, is_in_write=True):
+                await self._membership.transfer_leadership(request.id)
         except RaftError as error:
             raise RPCError(str(error)) from error
         return Empty()

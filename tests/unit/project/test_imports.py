@@ -223,7 +223,7 @@ FOLDERS: dict[str, set[str]] = {
     "runtime.rpc": {"runtime"},
     "server.acl": {"server", "server.endpoints", "server.endpoints.acl", "server.leader"},
     "server.ca": {"server", "server.endpoints"},
-    "server.endpoints": {"server", "server.acl", "server.ca", "server.history", "server.leader"},
+    "server.endpoints": {"server", "server.acl", "server.ca", "server.history", "server.leader", "server.quota"},
     "server.endpoints.acl": {"server", "server.acl", "server.endpoints"},
     "server.evidence": {"server"},
     "server.quota": {"server", "server.leader"},

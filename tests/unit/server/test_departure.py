@@ -7,6 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import LeadershipLost, NoSuccessor, NotLeader, RaftError
 from pyconsul_agent.server.departure import REMOVAL_GRACE_S, GracefulLeave
+from pyconsul_agent.server.write_gate import WriteGate
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder
@@ -61,14 +62,17 @@ def leave(consensus, log=None, pools=lambda steps: (Pool(steps, "wan"), Pool(ste
     """(steps, seconds) of a whole leave."""
     steps = []
 
+    async def release_callers():
+        steps.append("release callers")
+
     async def main(world):
         loop = asyncio.get_running_loop()
         identity = {"node_id": "id-1", "address": "10.0.0.1:8300"}
         departure = GracefulLeave(
-            consensus, SimpleNamespace(monotonic=loop.time), log or Recorder(), **identity, drain_s=DRAIN_S
+            consensus, WriteGate(), SimpleNamespace(monotonic=loop.time), log or Recorder(), **identity, drain_s=DRAIN_S
         )
         started_at = loop.time()
-        await departure.run(pools(steps), lambda: steps.append("left"))
+        await departure.run(pools(steps), release_callers)
         return round(loop.time() - started_at, 1)
 
     return steps, run_sim(1, main)
@@ -78,7 +82,7 @@ def test_leave_order_is_transfer_then_gossip_then_removal():
     consensus = Consensus([1, 2, 3])
     steps, seconds = leave(consensus)
     assert consensus.asked == ["transfer"]
-    assert steps == ["begin wan", "begin lan", "left", "finish wan", "finish lan"]
+    assert steps == ["release callers", "begin wan", "begin lan", "finish wan", "finish lan"]
     assert seconds >= REMOVAL_GRACE_S, "nobody removed it"
 
 
@@ -95,7 +99,7 @@ def test_leave_completes_when_deposed(failure):
     consensus = Consensus([1, 2], transfer=LeadershipLost(), removal=failure)
     log = Recorder()
     steps, _ = leave(consensus, log)
-    assert steps[:3] == ["begin wan", "begin lan", "left"]
+    assert steps[:3] == ["release callers", "begin wan", "begin lan"]
     assert any(str(failure) in str(line) for line in log.lines), "the operator reads why"
 
 
@@ -134,4 +138,4 @@ def test_single_server_skips_transfer():
 
 def test_already_left_pool_is_skipped():
     steps, _ = leave(Consensus([1]), pools=lambda steps: (Pool(steps, "lan", alone=True),))
-    assert steps == ["begin lan", "left"]
+    assert steps == ["release callers", "begin lan"]

@@ -12,6 +12,7 @@ from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.forward import Forwarder, LeaderNotTracked
 from pyconsul_agent.server.protocols import Endpoint, unguarded_handler
+from pyconsul_agent.server.write_gate import WriteGate
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import (
     KVS_APPLY,
@@ -64,6 +65,12 @@ def as_follower(address="10.0.0.2:8300", contact=0.025):
     return Leadership(address=address, contact=contact)
 
 
+def closed_gate():
+    gate = WriteGate()
+    gate.is_closed = True
+    return gate
+
+
 class Forwards:
     """Answers in turn what it was given: bytes, or an error to raise. Remembers what was sent."""
 
@@ -81,9 +88,12 @@ class Forwards:
         self.sent.append(("leader", name, body))
         return self._next()
 
-    async def to_datacenter(self, datacenter, name, body):
+    async def to_datacenter(self, datacenter, name, body, timeout_s=0.0):
         self.sent.append((datacenter, name, body))
         return self._next()
+
+    def server_count(self, datacenter):
+        return 3
 
 
 class Server:
@@ -312,22 +322,22 @@ def test_call_fails_after_hold_timeout_if_leader_is_unknown_to_gossip():
 
 
 def test_leaving_server_does_not_hold_calls():
-    error, elapsed_s = call(Server(as_leader(), is_leaving=lambda: True), KVS_APPLY, PUT)
+    error, elapsed_s = call(Server(as_leader(), write_gate=closed_gate()), KVS_APPLY, PUT)
     assert str(error) == "No cluster leader"
     assert elapsed_s == 0
 
 
 def test_leaving_server_still_serves_stale_reads():
-    server = Server(as_follower(), is_leaving=lambda: True)
+    server = Server(as_follower(), write_gate=closed_gate())
     assert call(server, KVS_GET, replace(GET, allow_stale=True))[0].index == 42
 
 
 def test_leave_aborts_wait_for_leader():
-    leave_flag = []
-    server = Server(Leadership(), NoLeader(), is_leaving=lambda: bool(leave_flag))
+    gate = WriteGate()
+    server = Server(Leadership(), NoLeader(), write_gate=gate)
 
     async def main():
-        asyncio.get_running_loop().call_later(1.0, leave_flag.append, True)
+        asyncio.get_running_loop().call_later(1.0, setattr, gate, "is_closed", True)
         return await server.time_call(server.dispatcher.call(KVS_GET, GET))
 
     assert run(main())[1] < 1.5
@@ -418,8 +428,24 @@ def test_consistent_read_that_cannot_be_verified_fails():
     server = Server(as_leader())
     server.leadership.verify_error = LeadershipLost()
     error, _ = call(server, KVS_GET, replace(GET, require_consistent=True))
-    assert str(error) == "leadership lost while committing log"
+    assert str(error) == "No cluster leader"
     assert server.runs == []
+
+
+@pytest.mark.parametrize(
+    ("text", "method", "attempts"),
+    [
+        ("rpc error getting client: failed to get conn: connection refused", KVS_APPLY, 3),
+        ("rpc error making call: No cluster leader: the server is stopping", KVS_APPLY, 3),
+        ("rpc error making call: EOF", KVS_GET, 3),
+        ("rpc error making call: EOF", KVS_APPLY, 1),
+        ("rpc error making call: No cluster leader", KVS_GET, 1),
+    ],
+)
+def test_each_server_of_another_datacenter_is_tried_once_if_that_is_safe(text, method, attempts):
+    server = Server(as_leader(), RPCError(text))
+    error, elapsed_s = call(server, method, replace(GET if method.is_read else PUT, datacenter="dc2"))
+    assert (str(error), elapsed_s, len(server.forwards.sent)) == (text, 0, attempts)
 
 
 def test_consistent_read_waits_for_startup_barrier():
@@ -528,7 +554,7 @@ class Pool:
         self.error = error
         self.calls = []
 
-    async def call_raw(self, server, name, body, *, is_shared):
+    async def call_raw(self, server, name, body, timeout_s=0.0, *, is_shared):
         self.calls.append((server, name, body))
         if self.error:
             raise self.error
@@ -595,4 +621,4 @@ def test_fast_reads_require_ready_non_leaving_leader_with_lease():
     assert not answers_reads(as_leader(lease=False))
     assert not answers_reads(as_follower())
     assert not answers_reads(as_leader(), consistent_ready=lambda: False)
-    assert not answers_reads(as_leader(), is_leaving=lambda: True)
+    assert not answers_reads(as_leader(), write_gate=closed_gate())

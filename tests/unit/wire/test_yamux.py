@@ -208,7 +208,7 @@ def test_go_away_stops_new_streams_only():
     client, server = make_pair()
     number = client.open(b"x", 0.0)
     exchange(client, server)
-    server.go_away()
+    server.go_away(0.0)
     server.accept(number)
     server.send(number, b"still")
     exchange(client, server)

@@ -152,7 +152,7 @@ def test_client_avoids_unreachable_server_and_raises_link_broken_finding():
         blocked_at = now()
         await asyncio.sleep(10)
         assert (await api.ask("PUT /v1/kv/key", "1", timeout_s=1)).status == 200
-        assert (await watch).status == 500
+        assert (await watch).body == b"1"
         assert now() - blocked_at < 20
         router = idle.client.agent.delegate._router
         for _ in range(6):  # other errors turn the list, but never back to that server
