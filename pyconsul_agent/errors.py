@@ -369,6 +369,10 @@ class CannotBeSpared(RaftError):
         super().__init__(text)
 
 
+class StateTooLarge(RaftError):
+    """Loading a snapshot was stopped, because its state exceeded the given size. Nothing was changed."""
+
+
 class EnqueueTimeout(RaftError):
     """The proposal timed out waiting for room in the queue."""
 

@@ -330,6 +330,7 @@ def http_defaults(options: Options, tokens: OwnTokens, servers: Callable[[], Ite
         use_streaming=options.use_streaming_backend,
         translates_addresses=options.translate_wan_addrs,
         validates_keys=options.disable_kv_key_validation is False,
+        registration_checks_max=options.limits.registration_max_checks,
         intention_policy=options.default_intention_policy,
         presented=options.presented,
         servers=servers,

@@ -216,6 +216,7 @@ class Limits(Record, kw_only=True):
     kv_max_value_size: int = integer(524288, debug="KVMaxValueSize")
     txn_max_req_len: int = integer(524288, debug="TxnMaxReqLen")
     state_max_bytes: int = integer(0, reloads=True)
+    registration_max_checks: int = integer(1024)
 
 
 class ACLTokens(Record, kw_only=True):

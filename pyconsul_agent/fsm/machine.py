@@ -166,13 +166,13 @@ class StateMachine:
         chunks = self._chunk_assembler.to_snapshot_record()
         return lambda: stream.write(store_snapshot, chunks)
 
-    def restore(self, pieces: Iterable[bytes]) -> Callable[[], None]:
+    def restore(self, pieces: Iterable[bytes], bytes_max: int | None = None) -> Callable[[], None]:
         """Build the state from a snapshot stream, on any thread, without modifying what readers see.
 
         The returned function must be called on the event loop. It swaps in the state atomically and wakes all blocking
-        queries. Raises DecodeError, in which case nothing has changed.
+        queries. Raises DecodeError, or StateTooLarge if the state exceeds `bytes_max`. Nothing has changed then.
         """
-        new_store, chunks = stream.read(pieces)
+        new_store, chunks = stream.read(pieces, bytes_max)
 
         def switch() -> None:
             new_store.expiries.restart(self._now())

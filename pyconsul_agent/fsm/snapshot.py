@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, TypeVar
 
-from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.errors import DecodeError, StateTooLarge
 from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.fsm.unknown import type_name
 from pyconsul_agent.record import Record, replace
@@ -193,8 +193,8 @@ def _registration_records(snapshot: StoreSnapshot, prefix: str = "") -> Iterator
 # --- reading --------------------------------------------------------------------------------------------------
 
 
-def read(stream: Iterable[bytes]) -> tuple[Store, ChunkAssembler]:
-    """Build a state from the stream, in any order of records. Raises DecodeError."""
+def read(stream: Iterable[bytes], bytes_max: int | None = None) -> tuple[Store, ChunkAssembler]:
+    """Build a state from the stream, in any order of records. Raises DecodeError, or StateTooLarge."""
     records = iter_records(stream, header=True, truncation_message="snapshot ends in the middle of a record")
     header = next(records, None)
     if header is None or not isinstance(header[1], dict) or type(header[1].get(b"LastIndex", 0)) is not int:
@@ -202,6 +202,8 @@ def read(stream: Iterable[bytes]) -> tuple[Store, ChunkAssembler]:
     loader = _Loader(header[1].get(b"LastIndex", 0))
     for kind, value, _ in records:
         loader.load_record(kind, value)
+        if bytes_max is not None and loader.tables.size_bytes > bytes_max:
+            raise StateTooLarge
     loader.finish()
     return loader.store, loader.assembler
 

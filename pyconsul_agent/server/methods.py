@@ -74,6 +74,7 @@ def build_endpoints(
     introduce: Callable[[str], Awaitable[None]],
     access: AccessControl,
     http: HTTPCall | None = None,
+    is_quota_on: Callable[[], bool] = lambda: True,
 ) -> ServerMethods:
     """Build every endpoint.
 
@@ -100,7 +101,7 @@ def build_endpoints(
         Health(store, blocking, sorter),
         *_key_services(core, blocking, consistency),
         _make_session_service(core, blocking, consistency, session_timers, introduce),
-        _make_txn_service(core, blocking, consistency, gate),
+        _make_txn_service(core, blocking, consistency, gate, is_quota_on),
         Internal(
             store,
             blocking,
@@ -204,7 +205,9 @@ def _make_session_service(
     )
 
 
-def _make_txn_service(core: Core, blocking: BlockingQueries, consistency: Consistency, gate: VersionGate) -> Txn:
+def _make_txn_service(
+    core: Core, blocking: BlockingQueries, consistency: Consistency, gate: VersionGate, is_quota_on: Callable[[], bool]
+) -> Txn:
     return Txn(
         core.store,
         core.raft,
@@ -214,6 +217,7 @@ def _make_txn_service(core: Core, blocking: BlockingQueries, consistency: Consis
         prove=consistency.prove,
         gate=gate,
         proposed=core.machine.proposed,
+        is_quota_on=is_quota_on,
     )
 
 

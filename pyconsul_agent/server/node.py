@@ -168,6 +168,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._introduce,
             self._access_control,
             http,
+            self._quota.is_on,
         )
 
     def _make_leader_loop(self, core: Core, session_timers: SessionTimers, methods: ServerMethods) -> LeaderLoop:
@@ -287,6 +288,8 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             admit=lambda secret: authorize("snapshot", SNAPSHOT_ACCESS, secret),
             log=log,
             store=core.store,
+            write_gate=core.write_gate,
+            room_bytes=self._quota.restore_room_bytes,
             restore_index_of=core.history.index_after_restore,
             around_restore=RestoreRecord(
                 core, self._access_control.tokens, self._enrolling, consistency.prove, self.monitoring, save_backup

@@ -12,12 +12,23 @@ from typing import Protocol
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoLeader, NoPathToDatacenter, RaftError, RPCError
+from pyconsul_agent.errors import (
+    ConsulError,
+    DecodeError,
+    NetError,
+    NoLeader,
+    NoPathToDatacenter,
+    RaftError,
+    RPCError,
+    StateTooLarge,
+)
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.forward import ServerLookup
 from pyconsul_agent.server.protocols import Leadership
+from pyconsul_agent.server.quota.oversized import snapshot_too_large
+from pyconsul_agent.server.write_gate import RESTORING_ERROR, WriteGate
 from pyconsul_agent.state.dropped_data import LOSS_KEY_PREFIX
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import Duration, duration
@@ -52,8 +63,8 @@ class RestorableRaft(Protocol):
     def scratch(self) -> SnapshotSink:
         """Return temporary storage for a state that has not been validated yet."""
 
-    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
-        """Replace the state on all servers. Raises RaftError, NotLeader or DecodeError."""
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta, bytes_max: int | None) -> None:
+        """Replace the state on all servers. Raises RaftError, StateTooLarge, NotLeader or DecodeError."""
 
     async def barrier(self) -> None:
         """Wait until all previously committed entries have been applied on this server. Raises RaftError."""
@@ -64,7 +75,8 @@ class Snapshots:
 
     `consistent` proves leadership for a consistent read. `reassert` restarts the leader's duties. `admit` authorizes a
     caller by its secret, because a snapshot contains all tokens. `restore_index_of` returns the index after which the
-    log continues. `store` has the records of dropped data, which a save warns of.
+    log continues. `store` has the records of dropped data, which a save warns of. `room_bytes` returns how large a
+    restored state may be.
     """
 
     def __init__(
@@ -84,7 +96,11 @@ class Snapshots:
         restore_index_of: Callable[[SnapshotMeta], int] = lambda snapshot_meta: snapshot_meta.index,
         around_restore: AroundRestore = lambda request, meta: nullcontext(""),
         store: Store | None = None,
+        write_gate: WriteGate | None = None,
+        room_bytes: Callable[[], Awaitable[int | None]] | None = None,
     ) -> None:
+        self._room_bytes = room_bytes
+        self._write_gate = write_gate or WriteGate()
         self._store = store
         self._incomplete_log = OnceLog(lambda: wall_ns() / NANOSECONDS_PER_SECOND, log.warn, INCOMPLETE_WARNING)
         self._around_restore = around_restore
@@ -213,8 +229,13 @@ class Snapshots:
 
     async def _put_in_place(self, scratch_sink: SnapshotSink, meta: SnapshotMeta) -> None:
         self._log.warn("restoring a snapshot", id=meta.id, index=meta.index, bytes=meta.size)
+        room_bytes = None if self._room_bytes is None else await self._room_bytes()
         try:
-            await self._raft.restore(scratch_sink.chunks(), replace(meta, index=self._restore_index_of(meta)))
+            async with self._write_gate.holding(RESTORING_ERROR):
+                saved_meta = replace(meta, index=self._restore_index_of(meta))
+                await self._raft.restore(scratch_sink.chunks(), saved_meta, room_bytes)
+        except StateTooLarge:
+            raise snapshot_too_large(room_bytes or 0) from None
         except DecodeError as error:
             raise RPCError(f"Raft error when restoring snapshot: failed to restore snapshot: {error}") from error
         except ConsulError as error:

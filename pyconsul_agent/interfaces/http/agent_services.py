@@ -38,6 +38,7 @@ from pyconsul_agent.interfaces.http.params import (
     Defaults,
     filtered_headers,
     read_fields,
+    refuse_too_many_checks,
     reject_unsupported_fields,
 )
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, request_secret
@@ -173,6 +174,7 @@ class AgentServices(Handlers):
     async def register(self, request: Request) -> Response:
         """Register a service with its checks."""
         body = decode_body(request, ServiceDefinition)
+        refuse_too_many_checks(_count_checks(body), self._defaults)
         reject_unsupported_fields(body, self._defaults)
         has_new_wording = self._defaults.presented.reworded_registration_errors
         for fault in definition_faults(body, newer_wording=has_new_wording):
@@ -431,6 +433,11 @@ class AgentServices(Handlers):
 def _refuse_native_without_port(body: ServiceDefinition) -> None:
     if body.connect is not None and body.connect.native and not (body.port or body.ports or body.socket_path):
         raise HTTPError(400, f"Validation failed: {multi_error([NATIVE_WITHOUT_PORT_ERROR])}")
+
+
+def _count_checks(definition: ServiceDefinition) -> int:
+    sidecar = definition.connect.sidecar_service if definition.connect is not None else None
+    return len(definition_checks(definition)) + (0 if sidecar is None else len(definition_checks(sidecar)))
 
 
 def _refuse_negative_failures(checks: Iterable[CheckType]) -> None:

@@ -18,6 +18,7 @@ from pyconsul_agent.interfaces.http.params import (
     parse_source,
     read_fields,
     refuse_bad_expectations,
+    refuse_too_many_checks,
     reject_unsupported_fields,
     request_peer,
     request_token,
@@ -121,6 +122,7 @@ class Catalog(CachingHandlers):
     async def register(self, request: Request) -> Response:
         """Write a node, a service and checks into the catalog, without an agent."""
         body = self._decode_write_request(RegisterRequest, request)
+        refuse_too_many_checks(len(body.checks or ()), self._defaults)
         reject_unsupported_fields(body, self._defaults)
         refuse_bad_expectations((body.check, *(body.checks or ())), body.datacenter, self._defaults)
         if HealthCheck() in (body.checks or ()):

@@ -72,6 +72,7 @@ class Defaults(Record):
     translates_addresses: bool = False
     presented: Presented = REFERENCE
     validates_keys: bool = False
+    registration_checks_max: int = 0
     intention_policy: str = ""
     """The value of `default_intention_policy`."""
     servers: Callable[[], Iterable[Server]] = tuple
@@ -110,6 +111,16 @@ def reject_unsupported_fields(body: object, defaults: Defaults) -> None:
         THRESHOLD_FIELDS if defaults.presented.is_default else THRESHOLD_FIELDS + IGNORED_CHECK_FIELDS,
     ):
         raise HTTPError(400, f"Request decode failed: {problem}")
+
+
+def refuse_too_many_checks(count: int, defaults: Defaults) -> None:
+    """Raise HTTPError if one registration has so many checks that it could exhaust an agent's memory."""
+    if 0 < defaults.registration_checks_max < count:
+        raise HTTPError(
+            413,
+            f"The registration has {count} checks, and the limit is {defaults.registration_checks_max}. "
+            "Register fewer at once, or raise limits.registration_max_checks (0 means no limit)",
+        )
 
 
 def refuse_bad_expectations(checks: Iterable[HealthCheck | None], datacenter: str, defaults: Defaults) -> None:

@@ -38,8 +38,10 @@ class StateMachine(Protocol):
         The returned function serializes it on a worker thread.
         """
 
-    def restore(self, chunks: Iterable[bytes]) -> Callable[[], None] | None:
+    def restore(self, chunks: Iterable[bytes], bytes_max: int | None = None) -> Callable[[], None] | None:
         """Build the state from a snapshot's bytes on a worker thread. Raises ConsulError if they are invalid.
+
+        Raises StateTooLarge as soon as the state exceeds `bytes_max`.
 
         This must not modify what readers see. The returned function runs on the event loop, swaps in the new state
         atomically and wakes the watchers. A state machine without readers may replace its state directly and return

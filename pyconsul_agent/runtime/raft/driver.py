@@ -457,14 +457,14 @@ class RaftNode(RaftStatus):
         """
         return self._storage.receive_snapshot(SnapshotMeta())
 
-    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta, bytes_max: int | None = None) -> None:
         """Replace the state machine by a user's snapshot (leader only). Raises RaftError, NotLeader, DecodeError.
 
         `chunks` is read on a worker thread; `saved_meta` is the archive's meta. The caller has verified the archive,
-        and writes a barrier and re-asserts leadership afterwards.
+        and writes a barrier and re-asserts leadership afterwards. A state above `bytes_max` raises StateTooLarge.
         """
         self.check_running()
-        await self._snapshotter.restore(chunks, saved_meta)
+        await self._snapshotter.restore(chunks, saved_meta, bytes_max)
 
     async def noop(self) -> int:
         """Commit a no-op entry and return its index. Raises RaftError."""

@@ -252,7 +252,7 @@ class Snapshotter:
         if self._raft.unproven:
             raise RaftError("cannot take snapshot now, a restored one is not committed yet")
 
-    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta) -> None:
+    async def restore(self, chunks: Iterable[bytes], saved_meta: SnapshotMeta, bytes_max: int | None) -> None:
         """Replace the state with a user-supplied snapshot (leader only). Raises RaftError, NotLeader or DecodeError."""
         self._meter.record_restore()
         started_at = self._clock.monotonic()
@@ -266,7 +266,7 @@ class Snapshotter:
                 # Restored rows keep their saved indexes, so all future writes need higher ones.
                 meta = replace(meta, index=max(meta.index, saved_meta.index + 1))
                 await self._applier.wait_drained(self._applier.put_count)
-                await self._replace_state(meta, chunks)
+                await self._replace_state(meta, chunks, bytes_max)
             # Committing an entry proves that a quorum has the restored state.
             await self._driver.noop()
         self._meter.record_duration("raft.restoreUserSnapshot", self._clock.monotonic() - started_at)
@@ -276,7 +276,7 @@ class Snapshotter:
         if not self._disk.restored.is_set():
             raise RaftError(f"cannot {action} now, the last snapshot is still being restored")
 
-    async def _replace_state(self, meta: SnapshotMeta, chunks: Iterable[bytes]) -> None:
+    async def _replace_state(self, meta: SnapshotMeta, chunks: Iterable[bytes], bytes_max: int | None) -> None:
         storage = self._disk.storage
         sink = storage.receive_snapshot(meta)
         was_swapped = False
@@ -286,7 +286,7 @@ class Snapshotter:
                 await sink.write(chunk)
             stored_meta = await sink.finish()
             self._disk.before_restore()
-            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
+            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks(), bytes_max))
             await self._publish(sink)
             was_swapped = self._driver.running and self._raft.restored(stored_meta, self._clock.boottime())
             if not was_swapped:

@@ -28,6 +28,7 @@ from pyconsul_agent.server.endpoints.kvs import check_entry, held_by_another
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.endpoints.shared import node_id_problem, propose
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.quota.oversized import refuse_repeated_trees
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.store import Store
@@ -76,11 +77,13 @@ class Txn(RPCService):
         prove: Callable[[], Awaitable[None]] | None = None,
         gate: VersionGate = REFERENCE_GATE,
         proposed: ProposedRequests | None = None,
+        is_quota_on: Callable[[], bool] = lambda: True,
     ) -> None:
         """Create the endpoints.
 
         `ready` returns whether earlier leaders' commits are applied. `prove` waits for that.
         """
+        self._is_quota_on = is_quota_on
         self._verify_leadership = prove
         self._store = store
         self._proposer = proposer
@@ -192,6 +195,8 @@ class Txn(RPCService):
             else:
                 valid_ops.append(op)
                 positions.append(position)
+        if len(valid_ops) > 1 and self._is_quota_on():
+            refuse_repeated_trees(self._store.tables, valid_ops)
         return _ValidatedOps(valid_ops, positions, tuple(errors))
 
     def _check_lock_delay(self, key: bytes) -> None:

@@ -28,7 +28,7 @@ from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.server.quota.growth import GROWTH_ESTIMATORS, LockReserve, SessionReserve, election_keys
-from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, Measurement, headroom_of
+from pyconsul_agent.server.quota.resources import CONFIGURED, DISK, QUOTA_KEY, QUOTA_OFF, Measurement, headroom_of
 from pyconsul_agent.server.quota.usage import Usage, size_text
 from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.state.store import Store
@@ -178,6 +178,17 @@ class Quota:
             self._configured_bytes = state_max_bytes
             self._refused_at = -REFUSAL_RETENTION_S
             self._note_data(self._measurement.disk)
+
+    def is_on(self) -> bool:
+        """Return False if the operator has turned the quota off."""
+        return self._configured_bytes != QUOTA_OFF
+
+    async def restore_room_bytes(self) -> int | None:
+        """Return how large the state in a user's snapshot may be, or None if there is no known limit."""
+        if not self.is_on() or not self._config.data_dir:
+            return None
+        used_bytes = await self._worker(lambda: read_anonymous_bytes(self._env.files.read))
+        return self._env.memory.second_state_bytes_max(self._store.tables.size_bytes, used_bytes)
 
     def gauges(self) -> Iterator[Gauge]:
         """Yield the size of the state and its limit."""

@@ -89,7 +89,7 @@ class Raft:
         self.sources.append(Source())
         return self.sources[-1]
 
-    async def restore(self, chunks, saved):
+    async def restore(self, chunks, saved, bytes_max):
         if self.hold:
             await self.hold.wait()
         if self.problem:
