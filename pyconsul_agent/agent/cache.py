@@ -24,13 +24,13 @@ from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.cache_budget import MIB, CacheBudget
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.record import Record, field, replace
-from pyconsul_agent.structs.base import Duration, duration, seconds
+from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import (
     CATALOG_LIST_DATACENTERS,
     CATALOG_LIST_SERVICES,
@@ -48,7 +48,10 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
     ServiceSpecificRequest,
+    wait_s_of,
+    with_wait,
 )
+from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.subscribe import EVENT
@@ -61,7 +64,6 @@ REFRESH_PAUSE_S = 1.0
 """The pause before the next refresh if the last one returned immediately and without a change."""
 PREFETCH_RETRY_S = (0.1, 60.0)
 """The initial and maximum delay between prefetch attempts."""
-WAIT_DEFAULT_S = 300.0
 SNAPSHOT_TIMEOUT_S = 10.0
 """How long a subscription may take to deliver its snapshot before the cache falls back to an RPC."""
 STREAM_IDLE_S = 1200.0
@@ -75,6 +77,10 @@ FALLBACK_WAIT_MIN_S = 1.0
 """The minimum blocking time of an RPC that stands in for a subscription."""
 STREAM_FAILURES_MAX = 3
 STREAM_PAUSE_S = 0.2
+OVERFLOW_WARNING = (
+    "The cache for ?cached and DNS is full, and evicts entries that are in use. "
+    "They will be unavailable while the servers are unreachable"
+)
 
 RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT")
@@ -154,7 +160,9 @@ class Cache:
         self._clock = clock
         self._random = rng
         self._log = log
-        self._table = CacheTable(limits, budget or CacheBudget())
+        self._budget = budget or CacheBudget()
+        self._table = CacheTable(limits, self._budget, self._log_overflow)
+        self._overflow_log = OnceLog(clock.monotonic, log.warn, OVERFLOW_WARNING)
         self._slots: dict[bytes, _FetchSlot] = {}
         self._closed = False
 
@@ -232,6 +240,9 @@ class Cache:
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
+    def _log_overflow(self) -> None:
+        self._overflow_log.emit((), entries=len(self._table), limit_mib=self._budget.replies_bytes_max // MIB)
+
     def _is_current(self, entry: CacheEntry, rendering: LastRendering) -> bool:
         """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
         if entry.rendering is not rendering or entry.lost_contact_at is not None:
@@ -245,7 +256,7 @@ class Cache:
 
         `seen_version` is the last version that did not satisfy it, and `index` was the entry's index at that version.
         """
-        wait_s = seconds(request.max_query_time) or WAIT_DEFAULT_S
+        wait_s = wait_s_of(request)
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
             if slot.entry.valid and slot.entry.index < request.min_query_index <= slot.entry.highest_index:
@@ -268,6 +279,8 @@ class Cache:
                     return _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
                 raise entry.error.with_traceback(None)
             if entry.gone:
+                if request.min_query_index:
+                    request = with_wait(request, deadline - asyncio.get_running_loop().time())
                 return CacheResult(await self._caller.call(kind.method, request), hit=False)
 
     async def _current_permissions(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:

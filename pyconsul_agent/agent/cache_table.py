@@ -25,8 +25,8 @@ from pyconsul_agent.wire.msgpack import encode
 LAST_GET_TTL_S = 72 * 3600.0
 CACHE_ENTRIES_MAX = 2048
 """The maximum number of entries. Each refreshed entry also holds a blocking query open on a server."""
-BUDGET_SHARE = 0.75
-"""How much of the cache budget the entries may take. Watches depend on them, so no other cache can evict them."""
+IN_USE_S = 600.0
+"""An entry counts as in use for this long after a request, which is the longest wait of a blocking query."""
 BYTES_PER_ENTRY = 14 * 1024
 """The measured overhead of an entry, excluding its value: its key, its task and its pending RPC."""
 BYTES_PER_ENCODED_BYTE = 4
@@ -116,9 +116,12 @@ class CacheEntry(MutableRecord, eq=False):
 
 
 class CacheTable:
-    """The cache entries by key, least recently used first."""
+    """The cache entries by key, least recently used first. `on_overflow` is called when one in use is evicted."""
 
-    def __init__(self, limits: CacheLimits, budget: CacheBudget) -> None:
+    def __init__(
+        self, limits: CacheLimits, budget: CacheBudget, on_overflow: Callable[[], None] = lambda: None
+    ) -> None:
+        self._on_overflow = on_overflow
         self._budget = budget
         self._limits = limits
         self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
@@ -201,14 +204,16 @@ class CacheTable:
 
     def _add_bytes(self, size: int) -> None:
         self.size_bytes += size
-        self._budget.pin(size)
+        self._budget.add_replies(size)
 
     def _evict_entries(self, now: float) -> list[CacheEntry]:
         evicted_entries = self.expire(now)
-        while len(self._entries) > self._limits.entries_max or self.size_bytes > BUDGET_SHARE * self._budget.bytes_max:
+        while len(self._entries) > self._limits.entries_max or self.size_bytes > self._budget.replies_bytes_max:
             oldest_entry = next(iter(self._entries.values()))
             self.drop(oldest_entry)
             evicted_entries.append(oldest_entry)
+            if now - oldest_entry.used_at < IN_USE_S:
+                self._on_overflow()
         return evicted_entries
 
     def fetch_delay_s(self, entry: CacheEntry, now: float) -> float:

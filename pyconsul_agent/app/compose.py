@@ -75,7 +75,7 @@ def _agent_env(options: Options, env: Env) -> Env:
         from pyconsul_agent.env.isolation import isolated_env
 
         env = isolated_env(env, (options.resolved.advertise, options.ports.server))
-    return replace(env, memory=AgentMemory(read_memory_limit(env.files.read)))
+    return replace(env, memory=AgentMemory(read_memory_limit(env.files.read), is_server=options.server))
 
 
 class Agent:

@@ -217,6 +217,17 @@ def reserve(size: int) -> None:
         reader.resize(reader.size + size)
 
 
+async def repeat_if_overloaded(read: Callable[[], Awaitable[T]]) -> T:
+    """Run a read that does not block, and repeat it in its turn if it does not fit beside others."""
+    try:
+        return await read()
+    except ReadsOverloaded:
+        reader = current_reader()
+        if reader is None:
+            raise
+    return await reader.repeat(read)
+
+
 async def run_in_turn(steps: Generator[None, None, T]) -> T:
     """Like `run_paced`, but a request waits for its turn after the first slice. Small work ends before that."""
     try:

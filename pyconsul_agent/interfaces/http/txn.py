@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from pyconsul_agent.acl.access import TXN_READS, TXN_WRITES
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.env.large_reads import repeat_if_overloaded
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.interfaces.http.empty_fields import full_service_json
@@ -95,7 +97,7 @@ class Transactions:
             document = Ordered(Results=await self._results(reply), Errors=reply.errors or None)
             return self._respond(request, document, {})
         fields = read_fields(request, self._defaults)
-        read = await self._caller.call(TXN_READ, TxnReadRequest(ops=ops, **fields))
+        read = await repeat_if_overloaded(partial(self._caller.call, TXN_READ, TxnReadRequest(ops=ops, **fields)))
         if (
             self._defaults.presented.rejected_txn_read_has_no_meta
             and read.errors

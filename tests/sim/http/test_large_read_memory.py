@@ -125,3 +125,35 @@ def test_clients_that_stop_reading_do_not_block_another_read(bytes_max):
         assert reads.free_bytes == bytes_max
 
     simulate(scenario)
+
+
+@pytest.mark.gate
+def test_read_transactions_that_fit_only_one_at_a_time_all_succeed():
+    async def scenario(site):
+        server = await server_with_tree(site)
+        client = await site.client(server)
+        limit_reads(client, 12 * MIB)
+        bodies = [[{"KV": {"Verb": "get-tree", "Key": "tree/"[:length]}}] for length in (1, 2, 3, 4)]
+        replies = await asyncio.gather(*(client.ok("PUT /v1/txn", body) for body in bodies))
+        assert [len(reply["Results"]) for reply in replies] == [12] * 4
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_evicted_watch_keeps_its_wait_and_the_eviction_is_logged_once():
+    async def scenario(site):
+        client = await site.client(await site.server())
+        caches = client.node.agent._env.memory.caches
+        caches.bytes_max = 60_000
+        index = (await client.ask("GET /v1/health/service/web?cached")).headers["x-consul-index"]
+        started_at = site.world.loop.time()
+        watcher = asyncio.ensure_future(client.ok(f"GET /v1/health/service/web?cached&index={index}&wait=32s"))
+        await asyncio.sleep(20)
+        for number in range(6):
+            await client.ok(f"GET /v1/health/service/other{number}?cached")
+        await watcher
+        assert 32 <= site.world.loop.time() - started_at < 34
+        assert sum("evicts entries that are in use" in line for line in site.log) == 1
+
+    simulate(scenario)

@@ -119,3 +119,22 @@ def test_disk_that_has_run_out_of_inodes_is_full(monkeypatch, tmp_path):
     report_disk(monkeypatch, f_favail=0)
     monkeypatch.setattr("tempfile.TemporaryFile", refuse)
     assert RealFiles().space(str(tmp_path)) == (0, 1000)
+
+
+@pytest.mark.parametrize(
+    ("limit_mib", "is_server", "state_mib", "cache_mib"),
+    [(256, False, 0, 48), (128, False, 0, 32), (256, True, 1, 48), (256, True, 68, 12), (4096, True, 1796, 192)],
+)
+def test_cached_replies_get_48_mib_where_that_fits(limit_mib, is_server, state_mib, cache_mib):
+    memory = AgentMemory(limit_mib * MIB, is_server=is_server)
+    memory.divide(state_mib * MIB)
+    assert memory.caches.replies_bytes_max == cache_mib * MIB
+
+
+def test_large_reads_lend_only_what_the_cached_replies_use():
+    memory = AgentMemory(256 * MIB, is_server=False)
+    assert memory.large_reads.bytes_max == 168 * MIB
+    memory.caches.add_replies(20 * MIB)
+    assert (memory.large_reads.bytes_max, memory.caches.free_bytes) == (160 * MIB, 4 * MIB)
+    memory.caches.add_replies(-20 * MIB)
+    assert memory.large_reads.bytes_max == 168 * MIB
