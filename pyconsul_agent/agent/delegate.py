@@ -109,6 +109,9 @@ class Delegate(Caller, Snapshotter, Protocol):
     def read_gauges(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
         """Return gauges as (name, value, labels). Called once per metrics interval."""
 
+    async def read_health_gauges(self) -> Sequence[tuple[str, float, Mapping[str, str]]]:
+        """Return the gauges of services and problems, which are computed in slices. Only servers have them."""
+
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Explain why there is no leader, using local knowledge only.
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.agent.cache import CA_ROOTS
@@ -395,9 +395,9 @@ class Agent:
         self._tls.now = self._load_tls_contexts(self.options)
         self._connectivity_changed.notify()
 
-    def _gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        yield from self.delegate.read_gauges()
-        yield from self._certificates.gauges()
+    async def _gauges(self) -> list[tuple[str, float, Mapping[str, str]]]:
+        health_gauges = await self.delegate.read_health_gauges()
+        return [*self.delegate.read_gauges(), *self._certificates.gauges(), *health_gauges]
 
     async def _reloadable_file_contents(self) -> object:
         """Return the current contents of the files that a reload would read, to detect changes."""

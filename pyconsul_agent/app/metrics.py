@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
@@ -21,7 +21,8 @@ from pyconsul_agent.telemetry.registry import INTERVAL_S, Interval, Key, Registr
 from pyconsul_agent.telemetry.statsd import Render, StatsdSink, dogstatsd_renderer, statsd_line
 from pyconsul_agent.version import CONSUL_VERSION
 
-Gauges = Callable[[], Iterable[tuple[str, float, Mapping[str, str]]]]
+Gauge = tuple[str, float, Mapping[str, str]]
+Gauges = Callable[[], Awaitable[Sequence[Gauge]]]
 
 
 class Metrics:
@@ -70,7 +71,7 @@ class Metrics:
     async def _poll_gauges(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis]) -> None:
         now = self._env.clock.monotonic
         while True:
-            self._read(gauges)
+            self._read(await gauges())
             due_at = now() + INTERVAL_S - self._env.clock.wall_ns() / 1e9 % INTERVAL_S
             while now() < due_at:
                 wake_at = min(next_tick_at(), due_at)
@@ -101,9 +102,9 @@ class Metrics:
         """Return the last hour of the metrics that the web interface plots."""
         return self.instruments.recorder.history()
 
-    def _read(self, gauges: Gauges) -> None:
+    def _read(self, gauges: Sequence[Gauge]) -> None:
         registry = self.registry
-        registry.replace_gauges(list(gauges()))
+        registry.replace_gauges(gauges)
         process_stats = self._env.host.process()
         registry.gauge("runtime.alloc_bytes", process_stats.resident_bytes)
         registry.gauge("runtime.sys_bytes", process_stats.resident_bytes)

@@ -265,6 +265,9 @@ class ClientNode(LanMember):
     def read_gauges(self) -> Iterable[tuple[str, float, Mapping[str, str]]]:
         return self._lan.read_gauges()
 
+    async def read_health_gauges(self) -> Sequence[tuple[str, float, Mapping[str, str]]]:
+        return ()
+
     def diagnosis(self, *, brief: bool = False) -> Diagnosis:
         """Return the servers that this client knows. Only the servers themselves know why they have no leader."""
         server_infos = [info for member in self._lan.members() if (info := parse_server(member)) is not None]

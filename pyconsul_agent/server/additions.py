@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
@@ -43,8 +43,8 @@ class ServerMonitoring(Protocol):
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for monitoring."""
 
-    def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Yield the name, value and labels of each gauge."""
+    async def gauges(self) -> list[tuple[str, float, Mapping[str, str]]]:
+        """Return the name, value and labels of each gauge."""
 
     def restoring(self, snapshot_index: int) -> AbstractAsyncContextManager[None]:
         """Return a context that wraps the restore of a snapshot on the leader."""

@@ -10,7 +10,7 @@ from pyconsul_agent.server.ca_lifetimes import validity_periods
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance
-from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
+from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_kinds import entry_kind
 from pyconsul_agent.structs.member import Member, MemberStatus
@@ -55,7 +55,6 @@ class ServerGauges:
         self._sessions = session_count
         self._datacenter = datacenter
         self._last_commit_index = 0
-        self._service_gauges = ServiceGauges(store)
 
     def read(self) -> Iterator[Gauge]:
         """Yield the current value of every gauge."""
@@ -66,7 +65,6 @@ class ServerGauges:
             yield "history.failing", float(bool(journal.write_error)), {}
             yield "history.bytes", row_bytes, {}
             yield "history.value_bytes", value_bytes, {}
-        yield from self._service_gauges.read()
         yield from self._extra_gauges()
         watcher_count = len(self._store().watchers)
         yield "rpc.queries_blocking", watcher_count, {}

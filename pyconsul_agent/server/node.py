@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
@@ -11,6 +11,7 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
 from pyconsul_agent.env.base import Address, Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
@@ -54,6 +55,7 @@ from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
 from pyconsul_agent.server.quota.enforcement import Quota
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.restore_record import RestoreRecord
+from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
 from pyconsul_agent.structs.methods import Method
@@ -121,6 +123,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         methods.endpoints.extend(self.monitoring.endpoints())
 
         self._leader: LeaderLoop = self._make_leader_loop(core, session_timers, methods)
+        self._service_gauges = ServiceGauges(lambda: core.store)
         self._query_cache = methods.blocking.cache
         dispatcher = self._make_dispatcher(core, methods, consistency)
         self._bootstrapper = _make_bootstrapper(core, log)
@@ -231,7 +234,6 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             extra_gauges=lambda: (
                 *cluster_gauges(core, self._server_states()),
                 *self.peering.gauges(),
-                *self.monitoring.gauges(),
                 *self._quota.gauges(),
             ),
         )
@@ -349,6 +351,9 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     async def _restart_duties(self) -> None:
         await self._leader.reassert()
+
+    async def read_health_gauges(self) -> Sequence[Gauge]:
+        return [*await run_paced(self._service_gauges.read()), *await self.monitoring.gauges()]
 
     def refusal_totals(self) -> Mapping[str, int]:
         """Return how many connections and calls each limit has refused, by its configuration key."""

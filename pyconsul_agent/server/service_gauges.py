@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Mapping
 from itertools import chain, islice
 
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, failing_instances, instance_count
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.slices import Steps
 
 GAUGE_NAME = "health.instances"
 SERVICES_MAX = 1000
@@ -29,31 +30,34 @@ class ServiceGauges:
         self._current_names: list[str] = []
         self._samples_left: dict[str, int] = {}
         """How often each deregistered service is still reported, most recently deregistered first."""
+        self._instance_counts: dict[str, int] = {}
         self._failing_counts: Counter[tuple[str, str]] = Counter()
         """The number of instances that are not passing, by service and state."""
         self._gauges_by_service: dict[str, tuple[Gauge, ...]] = {}
 
-    def read(self) -> Iterator[Gauge]:
+    def read(self) -> Steps[list[Gauge]]:
         """Return three gauges for each service. If only checks have changed, only their services are counted again."""
         store = self._store()
         services_version = store.generation, store.tables.services.version
+        checks_version = store.tables.checks.version
         if services_version != self._services_version or self._samples_left:
             self._update_names(store)
-            self._failing_counts = _count_failing(store)
             names = (*self._current_names, *self._samples_left)
-            self._gauges_by_service = {name: self._gauges_of(store, name) for name in names}
-        elif store.tables.checks.version != self._checks_version:
-            self._update_health(store)
+            self._instance_counts = {name: instance_count(store, name) for name in names}
+            self._failing_counts = yield from _count_failing(store)
+            self._gauges_by_service = {name: self._gauges_of(name) for name in names}
+        elif checks_version != self._checks_version:
+            yield from self._update_health(store)
         self._services_version = services_version
-        self._checks_version = store.tables.checks.version
-        return chain.from_iterable(self._gauges_by_service.values())
+        self._checks_version = checks_version
+        return list(chain.from_iterable(self._gauges_by_service.values()))
 
-    def _update_health(self, store: Store) -> None:
+    def _update_health(self, store: Store) -> Steps[None]:
         previous_counts = self._failing_counts
-        self._failing_counts = _count_failing(store)
+        self._failing_counts = yield from _count_failing(store)
         for (name, _), _ in previous_counts.items() ^ self._failing_counts.items():
             if name in self._gauges_by_service:
-                self._gauges_by_service[name] = self._gauges_of(store, name)
+                self._gauges_by_service[name] = self._gauges_of(name)
 
     def _update_names(self, store: Store) -> None:
         countdowns = dict.fromkeys(self._current_names, REMOVED_SERVICE_SAMPLES) | self._samples_left
@@ -64,11 +68,11 @@ class ServiceGauges:
         removed = islice(countdowns.items(), SERVICES_MAX - len(self._current_names))
         self._samples_left = {name: count - 1 for name, count in removed if count > 1}
 
-    def _gauges_of(self, store: Store, name: str) -> tuple[Gauge, ...]:
+    def _gauges_of(self, name: str) -> tuple[Gauge, ...]:
         """Return a service's gauges. An instance with a warning is healthy, as it is for DNS."""
         failing_count = self._failing_counts.get((name, CRITICAL), 0)
         maintenance_count = self._failing_counts.get((name, MAINTENANCE), 0)
-        healthy_count = instance_count(store, name) - failing_count - maintenance_count
+        healthy_count = self._instance_counts[name] - failing_count - maintenance_count
         return (
             (GAUGE_NAME, healthy_count, {"service": name, "status": "healthy"}),
             (GAUGE_NAME, failing_count, {"service": name, "status": "failing"}),
@@ -76,5 +80,6 @@ class ServiceGauges:
         )
 
 
-def _count_failing(store: Store) -> Counter[tuple[str, str]]:
-    return Counter((instance.service.lower(), instance.state) for instance in failing_instances(store))
+def _count_failing(store: Store) -> Steps[Counter[tuple[str, str]]]:
+    instances = yield from failing_instances(store)
+    return Counter((instance.service.lower(), instance.state) for instance in instances)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
 
 from pyconsul_agent.record import Record
 from pyconsul_agent.state.keys import service_key
@@ -10,6 +12,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, map_in_slices
 
 CRITICAL = "critical"
 WARNING = "warning"
@@ -24,11 +27,10 @@ class FailingInstance(Record):
     service_id: str
     service: str
     checks: list[HealthCheck]
-
-    @property
-    def state(self) -> str:
-        """The combined state of the failing checks; see `combined_state`."""
-        return combined_state(self.checks)
+    state: str
+    """The combined state of the failing checks; see `combined_state`."""
+    instance_count: int
+    """How many instances its service had when it was found, in any state."""
 
 
 def combined_state(checks: Sequence[HealthCheck]) -> str:
@@ -50,17 +52,43 @@ def failing_checks(store: Store) -> list[HealthCheck]:
     return [*checks.lookup("status", CRITICAL.encode()), *checks.lookup("status", WARNING.encode())]
 
 
-def failing_instances(store: Store) -> list[FailingInstance]:
-    """Return every instance that has a failing check, or whose node has one."""
+def failing_instances(store: Store) -> Steps[list[FailingInstance]]:
+    """Return every instance that has a failing check, or whose node has one, as of the first step."""
     services = store.tables.services
-    instances: dict[tuple[str, str], FailingInstance] = {}
-    for check in failing_checks(store):
-        key = service_key(check.node, check.service_id)
-        affected_rows = filter(None, [services.get(key)]) if check.service_id else services.scan(key)
-        for row in affected_rows:
-            instance = FailingInstance(check.node, row.service.id, row.service.service, [])
-            instances.setdefault((check.node.lower(), row.service.id), instance).checks.append(check)
-    return list(instances.values())
+    checks = failing_checks(store)
+    keys_by_node = {check.node: services.keys(service_key(check.node, "")) for check in checks if not check.service_id}
+    rows = services.rows
+    count_instances: Callable[[bytes], int] = partial(services.count_by_index, "name")
+    if len(checks) + sum(map(len, keys_by_node.values())) > LARGE_ROW_COUNT:
+        # Commits may come between the slices. A frozen table would make the first of them copy all its indexes.
+        rows = rows.copy()
+        count_instances = services.counts_by_index("name").__getitem__
+    checks_by_key: dict[bytes, list[HealthCheck]] = defaultdict(list)
+
+    def assign(check: HealthCheck) -> None:
+        keys = [service_key(check.node, check.service_id)] if check.service_id else keys_by_node[check.node]
+        for key in filter(rows.__contains__, keys):
+            checks_by_key[key].append(check)
+
+    def to_instance(key: bytes) -> FailingInstance:
+        service = rows[key].service
+        failing = checks_by_key[key]
+        count = count_instances(fold(service.service))
+        return FailingInstance(failing[0].node, service.id, service.service, failing, combined_state(failing), count)
+
+    yield from map_in_slices(checks, assign)
+    return (yield from map_in_slices(list(checks_by_key), to_instance))
+
+
+def failing_states(store: Store, service: str) -> list[str]:
+    """Return the combined state of each failing instance of one service."""
+    states = []
+    for row in store.tables.services.iter_lookup("name", fold(service)):
+        keys = (service_key(row.node, ""), service_key(row.node, row.service.id))
+        checks = [check for key in keys for check in store.tables.checks.iter_lookup("node_service", key)]
+        if failing := [check for check in checks if check.status in (CRITICAL, WARNING)]:
+            states.append(combined_state(failing))
+    return states
 
 
 def instance_count(store: Store, service: str) -> int:

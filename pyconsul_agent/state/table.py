@@ -161,6 +161,10 @@ class Table(Generic[RowT]):
         """Count the rows that `lookup` would return."""
         return len(self._indexes[index].get(key, ()))
 
+    def counts_by_index(self, index: str) -> dict[bytes, int]:
+        """Count the rows under each key of a secondary index."""
+        return {key: len(primary_keys) for key, primary_keys in self._indexes[index].items()}
+
     def iter_lookup(self, index: str, key: bytes) -> Iterable[RowT]:
         """Iterate over the rows that `lookup` would return. The table must not change during the iteration."""
         return self._rows_of(self._indexes[index].get(key, ()))

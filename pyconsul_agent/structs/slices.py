@@ -7,7 +7,7 @@ rows never yields. Slices are counted in rows, not in time, so simulations are d
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
 from functools import cache
 from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
@@ -55,6 +55,35 @@ def map_in_slices(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[l
 def filter_in_slices(rows: Sequence[RowT], predicate: Callable[[RowT], object]) -> Steps[list[RowT]]:
     """Return the rows that pass a cheap test, in slices."""
     return in_slices(rows, lambda part: filter(predicate, part), LARGE_ROW_COUNT)
+
+
+def each_in_slices(
+    items: Iterable[RowT], work: Callable[[RowT], T], rows_of: Callable[[RowT], int] = lambda item: 1
+) -> Steps[list[T]]:
+    """Apply `work` to items that are produced lazily, or that stand for several rows, and return the results.
+
+    The total is not known in advance, so this yields after the first `SLICE_ROWS` already.
+    """
+    results = []
+    rows_left = SLICE_ROWS
+    for item in items:
+        if rows_left <= 0:
+            yield
+            rows_left = SLICE_ROWS
+        results.append(work(item))
+        rows_left -= rows_of(item)
+    return results
+
+
+def pause_if_large(rows: Sized) -> Steps[None]:
+    """Yield between two cheap passes over `rows`, if there are so many that the passes would add up."""
+    if len(rows) > LARGE_ROW_COUNT:
+        yield
+
+
+def list_in_slices(items: Iterable[T]) -> Steps[list[T]]:
+    """Collect the items of a generator, in slices."""
+    return each_in_slices(items, lambda item: item)
 
 
 # --- the size of answers ----------------------------------------------------------------------------------------

@@ -1,6 +1,6 @@
 """Measure the longest event loop iteration, in CPU time, while an agent handles one large request.
 
-    scripts/bench stalls [--scale 1] [--only keys services watchers policies]
+    scripts/bench stalls [--scale 1] [--only keys services watchers policies monitoring]
 
 Reads go to both a server and a client agent, using a token with limited read access. The benchmark fails if an
 iteration takes more than 100 ms. It also shows the server's memory before the keys are written and after they are
@@ -11,9 +11,12 @@ from __future__ import annotations
 
 import json
 import socket
+import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -24,6 +27,8 @@ from tests.support.processes import HTTP_PORT, ROOT
 
 LIMIT_S = 0.1
 KEYS, SERVICES, WATCHERS, POLICIES = 100_000, 50_000, 10_000, 5000
+FAILING_INSTANCES = 5000
+RECEIVER = ("127.0.0.1", 18599)
 PER_NODE, PER_NAME = 50, 10
 WATCHERS_AT_A_CLIENT_MAX = 4000
 """One connection to a server carries 4,096 calls at a time."""
@@ -36,6 +41,7 @@ CONFIG = (
     '-hcl=history { kv_prefixes = ["kept/"] }',
     "-hcl=limits { http_max_conns_per_client = 0 }",
 )
+NOTIFICATIONS = f'-hcl=notifications = [{{ url = "http://{RECEIVER[0]}:{RECEIVER[1]}/" }}]'
 
 
 class Table:
@@ -181,7 +187,54 @@ def policies(table: Table, scale: float) -> None:
     table.read("/v1/agent/services", token)
 
 
-PARTS = {part.__name__: part for part in (keys, watchers, policies, services)}
+def monitoring(table: Table, scale: float) -> None:
+    """Measure the evaluation of many failing instances, their gauges, and a receiver's incidents."""
+    count = int(FAILING_INSTANCES * scale)
+    nodes = [f"m{n}" for n in range(count // PER_NODE + 1)]
+    table.transact([{"Node": {"Verb": "set", "Node": {"Node": node, "Address": "127.0.0.9"}}} for node in nodes])
+
+    def check(n: int, status: str) -> object:
+        fields = {"CheckID": f"f{n}", "Name": "up", "ServiceID": f"f{n}", "Status": status, "Output": "refused"}
+        return {"Check": {"Verb": "set", "Check": {"Node": nodes[n // PER_NODE], **fields}}}
+
+    def keep_changing(seconds: int) -> None:
+        for second in range(seconds):
+            table.transact([check(0, "critical" if second % 2 else "warning")])
+            time.sleep(1)
+
+    operations: list[object] = []
+    for n in range(count):
+        service = {"ID": f"f{n}", "Service": f"failing{n % (count // PER_NAME)}", "Port": 80}
+        operations += [{"Service": {"Verb": "set", "Node": nodes[n // PER_NODE], "Service": service}}]
+        operations += [check(n, "passing")]
+    table.transact(operations)
+    with _receiver() as received:
+        table.transact([check(n, "critical") for n in range(count)])
+        table.measure(f"{count} failing instances, until their incidents are sent", partial(keep_changing, 60))
+        table.measure("/v1/status/problems", lambda: table.ask(table.server, "GET", "/v1/status/problems"))
+    if not received:
+        raise RuntimeError("the receiver got no message")
+
+
+@contextmanager
+def _receiver() -> Iterator[list[bytes]]:
+    """Accept the server's notifications, and collect them."""
+    received = []
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            received.append(self.rfile.read(int(self.headers["Content-Length"])))
+            self.wfile.write(b"HTTP/1.0 204 No Content\r\n\r\n")
+
+    with HTTPServer(RECEIVER, Handler) as server:
+        threading.Thread(target=server.serve_forever).start()
+        try:
+            yield received
+        finally:
+            server.shutdown()
+
+
+PARTS = {part.__name__: part for part in (keys, watchers, policies, services, monitoring)}
 
 
 def main(arguments: list[str]) -> int:
@@ -193,7 +246,7 @@ def main(arguments: list[str]) -> int:
     raise_limit()
     with TemporaryDirectory(prefix="bench-") as folder, fleet(options) as agents:
         make = Make(OURS, (options.python, "-m", "scripts.lib.bench.turns", folder), ROOT)
-        [server] = agents.cluster(make, 1, CONFIG)
+        [server] = agents.cluster(make, 1, (*CONFIG, NOTIFICATIONS))
         until(lambda: server.tried("GET", "/v1/acl/token/self")[0] == 200, 30, "ACLs are not set up")
         table = Table(server, agents.client(make, [server], CONFIG), Path(folder))
         print(f"{'longest turn in ms':<72}{'server':>8}{'client':>8}")

@@ -12,12 +12,14 @@ from pyconsul_agent.server.feeds import Feed, Reader
 from pyconsul_agent.server.service_gauges import ServiceGauges
 from pyconsul_agent.state import catalog, health, registration
 from pyconsul_agent.state.changed_nodes import CHANGES_MAX, ChangedNodes
+from pyconsul_agent.state.failing_instances import failing_instances
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import slices
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, GatewayService, NodeService, ServiceName
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, run_steps
 from pyconsul_agent.structs.subscribe import Topic
 
 STEPS = 400
@@ -132,5 +134,22 @@ def test_service_gauges_match_a_full_count_after_each_change():
             check = replace(check, status=draw.choice(["passing", "warning", "critical"]))
             with store.begin(index) as txn:
                 registration.register(txn, RegisterRequest(node=check.node, skip_node_update=True, check=check))
-        expected = list(ServiceGauges(lambda: store).read())
-        assert list(gauges.read())[: len(expected)] == expected
+        expected = run_steps(ServiceGauges(lambda: store).read())
+        assert run_steps(gauges.read())[: len(expected)] == expected
+
+
+def test_many_failing_instances_are_found_in_slices_as_of_the_first():
+    store = Store()
+    count = LARGE_ROW_COUNT + 1
+    with store.begin(1) as txn:
+        for number in range(count):
+            service = NodeService(id=f"web{number}", service="web")
+            check = HealthCheck(node="n", check_id=f"c{number}", service_id=service.id, status="critical")
+            registration.register(txn, RegisterRequest(node="n", address="10.0.0.1", service=service, check=check))
+    steps = failing_instances(store)
+    next(steps)
+    with store.begin(2) as txn:
+        registration.register(txn, RegisterRequest(node="m", address="10.0.0.2", service=NodeService(service="web")))
+    instances = run_steps(steps)
+    assert len(instances) == count
+    assert {(instance.state, instance.instance_count) for instance in instances} == {("critical", count)}

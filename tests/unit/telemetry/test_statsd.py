@@ -29,6 +29,10 @@ class Wall:
         return self.ns
 
 
+async def read_gauges():
+    return [("raft.peers", 3.0, {})]
+
+
 def registry(**options):
     wall = Wall()
     return wall, Registry(wall_ns=wall, **options)
@@ -244,7 +248,7 @@ def run_metrics(options, sink):
             received = []
             close = await sink(sink_env, received)
             metrics = Metrics(options, env, Recorder(), node="n1")
-            task = asyncio.create_task(metrics.run(lambda: [("raft.peers", 3.0, {})]))
+            task = asyncio.create_task(metrics.run(read_gauges))
             await asyncio.sleep(1)
             metrics.registry.count("raft.apply")
             await asyncio.sleep(25)
@@ -295,7 +299,7 @@ def test_stream_yields_completed_intervals():
 
         async def main():
             metrics = Metrics(Telemetry(), env, Recorder(), node="n1")
-            task = asyncio.create_task(metrics.run(lambda: [("raft.peers", 3.0, {})]))
+            task = asyncio.create_task(metrics.run(read_gauges))
             stream = metrics.stream()
             start_times = [(await anext(stream)).start for _ in range(3)]
             await stream.aclose()
@@ -318,7 +322,7 @@ def test_descriptor_exhaustion_is_logged():
         env, log = replace(make_env(world, world.host(HERE)), host=Full()), Recorder()
 
         async def main():
-            task = asyncio.create_task(Metrics(Telemetry(), env, log, node="n1").run(list))
+            task = asyncio.create_task(Metrics(Telemetry(), env, log, node="n1").run(read_gauges))
             await asyncio.sleep(60)
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)

@@ -14,6 +14,7 @@ from pyconsul_agent.ops.monitoring.notifications.causes import Causes, is_covere
 from pyconsul_agent.ops.monitoring.notifications.problems import is_watched, message_problem
 from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.structs.notifications import FINDING, Incident, Receiver
+from pyconsul_agent.structs.slices import Steps, each_in_slices
 
 UNREPORTED_RETENTION_S = 60.0
 """How long after an unreported outage ends a new leader will still report it."""
@@ -84,15 +85,17 @@ class Alarms:
         open_incidents: Iterable[Incident],
         now: float,
         unproven: Set[Topic] = frozenset(),
-    ) -> None:
-        """Advance the timers. The `unproven` topics are not known to have recovered."""
+    ) -> Steps[None]:
+        """Advance the timers, in slices of whole topics. The `unproven` topics are not known to have recovered."""
         step_s = min(now - self._now, STEP_S_MAX)
         self._now = now
         self._topics = {topic: state for topic, state in self._topics.items() if self._is_needed(state)}
         incidents = {topic_of(incident.problem): incident for incident in open_incidents}
         for topic in (*groups, *incidents):
             self._topics.setdefault(topic, TopicState())
-        for topic, state in self._topics.items():
+
+        def update_topic(topic: Topic) -> None:
+            state = self._topics[topic]
             state.conditions = groups.get(topic, ())
             present = {condition.key: condition for condition in self._wanted(state.conditions)}
             self._advance_timers(state, present.values(), step_s)
@@ -108,7 +111,9 @@ class Alarms:
                 state.good_since = None
             elif state.good_since is None:
                 state.good_since = now
-        self._find_news()
+
+        yield from each_in_slices(self._topics, update_topic, lambda topic: 1 + len(self._topics[topic].timers))
+        yield from self._find_news()
 
     @property
     def is_timing(self) -> bool:
@@ -218,13 +223,14 @@ class Alarms:
             if key not in state.timers:
                 state.timers[key] = Timer(condition, self._now)
 
-    def _find_news(self) -> None:
+    def _find_news(self) -> Steps[None]:
         """Mark the conditions that have lasted, unless they or their own causes are reported."""
         after_s = self.receiver.after_s
         reported_causes = Causes()
         possible_causes = Causes()
         candidates = []
-        for state in self._topics.values():
+
+        def sort_timers(state: TopicState) -> None:
             reported = self._reported(state, state.incident)
             for timer in state.timers.values():
                 possible_causes.add(timer.condition)
@@ -233,7 +239,11 @@ class Alarms:
                     reported_causes.add(timer.condition)
                 elif timer.cleared_at is None and timer.has_lasted(after_s):
                     candidates.append(timer)
-        for timer in candidates:
+
+        def decide(timer: Timer) -> None:
             # An effect can appear shortly before its cause, and outlast a cause that was too brief to be reported.
             causes = reported_causes if timer.has_lasted(after_s + RECOVERY_S_MIN) else possible_causes
             timer.is_news = not causes.explain(timer.condition)
+
+        yield from each_in_slices(self._topics.values(), sort_timers, lambda state: len(state.timers))
+        yield from each_in_slices(candidates, decide)

@@ -29,10 +29,12 @@ from pyconsul_agent.ops.monitoring.notifications.problems import (
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
+from pyconsul_agent.state.failing_instances import FailingInstance
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, TEST, Incident, Problem, Receiver
+from pyconsul_agent.structs.slices import Steps, pause_if_large
 from pyconsul_agent.wire.go.gotime import format_time
 
 PostMessage = Callable[[Receiver, Message], Awaitable[str]]
@@ -43,6 +45,8 @@ WRITE_OUTAGE_S_MIN = 15.0
 """The minimum duration of a write outage before it is reported. This is longer than an ordinary election."""
 RATE_LIMITS = {"slack": (1.0, 1), "ntfy": (0.2, 10)}
 """The messages per second and the burst for each format, within the limits that Slack and ntfy document."""
+SLICE_INCIDENTS = 32
+"""How many incidents are revised in one step of the event loop."""
 
 
 class Sender(Record, kw_only=True):
@@ -116,13 +120,21 @@ class Channel:
 
     # --- tracking -----------------------------------------------------------------------------------------------------
 
-    def observe(self, groups: Mapping[Topic, Sequence[Condition]], all_conditions: Sequence[Condition]) -> None:
+    def observe(
+        self,
+        groups: Mapping[Topic, Sequence[Condition]],
+        all_conditions: Sequence[Condition],
+        failing_instances: Sequence[FailingInstance],
+    ) -> Steps[None]:
         """Update the timers with the conditions that may be sent. `all_conditions` includes the excused ones."""
         self._groups = groups
-        incidents = self._open_incidents()
-        problems = [incident.problem for incident in incidents]
-        unproven = unconfirmed_resolutions(self.receiver, problems, all_conditions, self._sender.store)
-        self.alarms.update(groups, incidents, self._now(), unproven)
+        yield from pause_if_large(all_conditions)
+        problems = [incident.problem for incident in self._open_incidents()]
+        unproven = unconfirmed_resolutions(
+            self.receiver, problems, all_conditions, self._sender.store, failing_instances
+        )
+        yield from pause_if_large(all_conditions)
+        yield from self.alarms.update(groups, self._open_incidents(), self._now(), unproven)
 
     def report_write_outage(self, problem: Problem, lasted_s: float) -> None:
         """Open the incident about a cluster that cannot write, once that has lasted long enough."""
@@ -143,18 +155,24 @@ class Channel:
     async def record(self) -> None:
         """As the leader, open, update and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
-            for incident in self._receiver_incidents():
+            for number, incident in enumerate(self._receiver_incidents(), 1):
+                if number % SLICE_INCIDENTS == 0:
+                    await sleep(0)
                 if (updated := self._updated_incident(incident.owned_by(self.receiver))) != incident:
                     await self._put(updated)
             await self._open_new_incidents()
 
     async def _open_new_incidents(self) -> None:
         open_topics = {topic_of(incident.problem) for incident in self._open_incidents()}
-        new_incidents = [
-            self.alarms.revised(topic, replace(self._new_incident(Problem(), self._now() - began_at), reported={}))
-            for topic, began_at in self.alarms.news().items()
-            if topic not in open_topics
-        ]
+        news = [(topic, began_at) for topic, began_at in self.alarms.news().items() if topic not in open_topics]
+        new_incidents = []
+        for number, (topic, began_at) in enumerate(news, 1):
+            if number % SLICE_INCIDENTS == 0:
+                await sleep(0)
+            blank_incident = replace(self._new_incident(Problem(), self._now() - began_at), reported={})
+            incident = self.alarms.revised(topic, blank_incident)
+            if incident.problem.kind:  # the news may have been explained during a pause
+                new_incidents.append(incident)
         room = max(INCIDENTS_MAX - len(self._receiver_incidents()), 0)
         if len(new_incidents) > room and not self._held_back:
             self._sender.log.warn(

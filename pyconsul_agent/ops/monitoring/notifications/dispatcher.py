@@ -8,6 +8,7 @@ from functools import partial
 
 from pyconsul_agent.capabilities import Capability, supports
 from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
@@ -114,7 +115,7 @@ class Dispatcher:
             # Without a leader the catalog is not updated, and a server that is catching up has outdated state.
             self._is_current = bool(self._raft.leader_id) and self._raft.settled and self._raft.has_caught_up
             if self._is_current:
-                self._observe()
+                await self._observe()
             self._updated.notify()
             await sleep(STEP_S)
             if self._is_current and not self._is_timing():
@@ -125,12 +126,15 @@ class Dispatcher:
             return True
         return any(channel.alarms.is_timing for channel in self._channel_tasks)
 
-    def _observe(self) -> None:
-        evaluation = self._monitor.evaluate()
+    async def _observe(self) -> None:
+        evaluation = await self._monitor.evaluate()
         findings = self._monitor.findings
-        groups = by_topic([*evaluation.conditions, *findings_to_send(findings, evaluation.excused_machines)])
-        for channel in self._channel_tasks:
-            channel.observe(groups, [*evaluation.conditions, *findings])
+        groups = dict(evaluation.groups)
+        for topic, topic_findings in by_topic(findings_to_send(findings, evaluation.excused_machines)).items():
+            groups[topic] = [*groups.get(topic, ()), *topic_findings]
+        all_conditions = [*evaluation.conditions, *findings]
+        for channel in list(self._channel_tasks):
+            await run_paced(channel.observe(groups, all_conditions, evaluation.failing_instances))
 
     def _track_write_outage(self) -> None:
         """Track the problems that cannot be stored as incidents: a missing leader, and a leader that cannot commit."""

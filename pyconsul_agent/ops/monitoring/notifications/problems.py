@@ -9,7 +9,13 @@ from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, 
 from pyconsul_agent.ops.monitoring.kinds import NETWORK, kind_named
 from pyconsul_agent.ops.monitoring.problems.grouping import describe_problem, to_problem
 from pyconsul_agent.record import replace
-from pyconsul_agent.state.failing_instances import MAINTENANCE, failing_checks, failing_instances, instance_count
+from pyconsul_agent.state.failing_instances import (
+    MAINTENANCE,
+    FailingInstance,
+    failing_checks,
+    failing_states,
+    instance_count,
+)
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -71,7 +77,11 @@ def message_problem(receiver: Receiver, conditions: Sequence[Condition], earlier
 
 
 def unconfirmed_resolutions(
-    receiver: Receiver, reported_problems: Sequence[Problem], conditions: Sequence[Condition], store: Store
+    receiver: Receiver,
+    reported_problems: Sequence[Problem],
+    conditions: Sequence[Condition],
+    store: Store,
+    failing_instances: Sequence[FailingInstance] = (),
 ) -> set[Topic]:
     """Return the reported topics that may have disappeared only because their subject has, or because it got worse."""
     if not reported_problems:
@@ -83,7 +93,8 @@ def unconfirmed_resolutions(
     }
     failing_services = down_services | {
         instance.service.lower()
-        for instance in failing_instances(store)
+        for instance in failing_instances
+        if len(instance.checks) > 1
         if instance.state != MAINTENANCE and any(check.check_id == SERF_HEALTH for check in instance.checks)
         if any(check.service_id and not is_worse(receiver.severity, check.status) for check in instance.checks)
     }
@@ -181,9 +192,7 @@ def describe_resolution(problem: Problem, groups: Mapping[Topic, Sequence[Condit
         if absence := _absence_with_service(problem.name, groups):
             return f"Service {problem.name} has no instance. {absence.summary}"
         return f"Service {problem.name} is no longer registered, and no longer expected."
-    states = [
-        instance.state for instance in failing_instances(store) if instance.service.lower() == problem.name.lower()
-    ]
+    states = failing_states(store, problem.name)
     unavailable_count = sum(state != WARNING for state in states)
     if unavailable_count:
         return (

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain
 
 from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.check_history import is_unchecked
@@ -24,10 +25,15 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.notifications import LOST_WITH_MACHINE, MissingService
+from pyconsul_agent.structs.slices import Steps, each_in_slices, list_in_slices, pause_if_large
 
 
 class CatalogRules:
-    """One evaluation of the catalog. Its dictionaries and sets use lowercase names, except for `_node_checks`."""
+    """One evaluation of the catalog. Its dictionaries and sets use lowercase names, except for `_node_checks`.
+
+    It runs in slices, between which the catalog may change. So it reads the failing checks and instances, and what is
+    missing, before the first pause. Every change is followed by another evaluation.
+    """
 
     def __init__(self, store: Store, expectations: ExpectationTracker) -> None:
         self._store = store
@@ -40,11 +46,9 @@ class CatalogRules:
         for check in failing_checks(store):
             if not check.service_id:
                 self._node_checks[check.node].append(check)
-        self._instances = failing_instances(store)
-        unusable_counts = Counter(instance.service.lower() for instance in self._instances if instance.state != WARNING)
-        self._unusable_services = {
-            name for name, count in unusable_counts.items() if count == instance_count(store, name)
-        }
+        self.instances: Sequence[FailingInstance] = ()
+        """The failing instances, once `failures` has run."""
+        self._unusable_services: set[str] = set()
         self._ephemeral_machines = {name for name, machine in self._enrolled_machines.items() if machine.retire_after_s}
         self.excused_machines = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
@@ -53,14 +57,19 @@ class CatalogRules:
         }
         """The machines that may be away: drained and ephemeral ones."""
 
-    def failures(self) -> list[Condition]:
+    def failures(self) -> Steps[list[Condition]]:
         """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""
-        conditions = [*self._failing_nodes(), *self._absent_machines()]
+        self.instances = yield from failing_instances(self._store)
+        yield from pause_if_large(self.instances)
+        self._unusable_services = _wholly_in(instance for instance in self.instances if instance.state != WARNING)
+        conditions = yield from list_in_slices(chain(self._failing_nodes(), self._absent_machines()))
         lost_with_machines = {condition.name.lower() for condition in conditions if condition.is_down}
         for name, service in self._missing_services.items():
             if name not in lost_with_machines:
                 conditions += self._missing_service(service)
-        conditions += self._failing_services(lost_with_machines)
+        failures = yield from self._failures_by_service(lost_with_machines)
+        conditions += yield from list_in_slices(chain.from_iterable(map(self._failing_service, failures.values())))
+        yield from pause_if_large(conditions)
         conditions += self._required_services({condition.name.lower() for condition in conditions if condition.is_down})
         conditions += self._lost_servers()
         return list({condition.key: condition for condition in conditions}.values())
@@ -70,14 +79,14 @@ class CatalogRules:
         away = {machine.name: machine.services for machine in self._absent_by_name.values() if machine.was_drained}
         for node, checks in self._node_checks.items():
             if combined_state(checks) == MAINTENANCE and _has_gossip_failure(checks):
-                away[node] = _service_names(instance for instance in self._instances if instance.node == node)
+                away[node] = _service_names(instance for instance in self.instances if instance.node == node)
         for node, services in away.items():
             if node.lower() not in self._ephemeral_machines:
                 yield self._node_condition("node-drained", node, "is away for maintenance", services)
-        drained = [instance for instance in self._instances if instance.state == MAINTENANCE]
-        drained_counts = Counter(instance.service.lower() for instance in drained)
+        drained = [instance for instance in self.instances if instance.state == MAINTENANCE]
+        drained_services = _wholly_in(drained)
         for name in _service_names(instance for instance in drained if instance.node not in away):
-            if drained_counts[name.lower()] == instance_count(self._store, name):
+            if name.lower() in drained_services:
                 condition = _service_condition("service-drained", name, "has all its instances in maintenance")
                 yield replace(condition, has_checks=True)
 
@@ -87,7 +96,7 @@ class CatalogRules:
 
     def _failing_nodes(self) -> Iterator[Condition]:
         instances_by_node: dict[str, list[FailingInstance]] = defaultdict(list)
-        for instance in self._instances:
+        for instance in self.instances:
             if instance.state != MAINTENANCE:
                 instances_by_node[instance.node].append(instance)
         for node, checks in self._node_checks.items():
@@ -152,23 +161,26 @@ class CatalogRules:
         if condition.severity == CRITICAL:
             yield _service_down(service.name)
 
-    def _failing_services(self, lost_with_machines: set[str]) -> Iterator[Condition]:
+    def _failures_by_service(self, lost_with_machines: set[str]) -> Steps[dict[str, list[FailingInstance]]]:
         failures: dict[str, list[FailingInstance]] = defaultdict(list)
-        for instance in self._instances:
+
+        def add(instance: FailingInstance) -> None:
             if instance.state == MAINTENANCE:
-                continue
+                return
             name = instance.service.lower()
             own_checks = [check for check in instance.checks if check.service_id]
             if own_checks and not _has_gossip_failure(instance.checks):
                 failures[name].append(replace(instance, checks=own_checks))
             elif name in self._unusable_services and name not in lost_with_machines:  # its ephemeral machine has failed
                 failures[name].append(instance)
-        for instances in failures.values():
-            yield from self._failing_service(sorted(instances, key=lambda instance: instance.node))
+
+        yield from each_in_slices(self.instances, add)
+        return failures
 
     def _failing_service(self, instances: Sequence[FailingInstance]) -> Iterator[Condition]:
+        instances = sorted(instances, key=lambda instance: instance.node)
         name = instances[0].service
-        state = f"is failing on {len(instances)} of {instance_count(self._store, name)} instances"
+        state = f"is failing on {len(instances)} of {instances[0].instance_count} instances"
         critical_checks = [check for instance in instances for check in _critical_checks(instance)]
         is_down = bool(critical_checks) and name.lower() in self._unusable_services
         has_no_result = all(map(is_unchecked, critical_checks))
@@ -230,6 +242,12 @@ def _service_condition(kind: str, name: str, state: str) -> Condition:
 
 def _service_down(name: str, node: str = "") -> Condition:
     return replace(_service_condition("service-down", name, "has no healthy instance"), node=node, is_down=True)
+
+
+def _wholly_in(instances: Iterable[FailingInstance]) -> set[str]:
+    """Return the lowercase names of the services that have no instance other than these."""
+    counts = Counter((instance.service.lower(), instance.instance_count) for instance in instances)
+    return {name for (name, total), count in counts.items() if count == total}
 
 
 def _service_names(instances: Iterable[FailingInstance]) -> tuple[str, ...]:

@@ -8,15 +8,20 @@ from collections.abc import Iterable, Sequence
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.notifications import FINDING, NODE, Problem
+from pyconsul_agent.structs.slices import Steps, each_in_slices, run_steps
 
 DETAILS_MAX = 10
 
 
 def by_topic(conditions: Iterable[Condition]) -> dict[Topic, list[Condition]]:
-    """Group conditions by their topics."""
+    """Group a few conditions by their topics."""
+    return run_steps(by_topic_in_slices(conditions))
+
+
+def by_topic_in_slices(conditions: Iterable[Condition]) -> Steps[dict[Topic, list[Condition]]]:
+    """Group any number of conditions by their topics."""
     groups: dict[Topic, list[Condition]] = {}
-    for condition in conditions:
-        groups.setdefault(condition.topic, []).append(condition)
+    yield from each_in_slices(conditions, lambda condition: groups.setdefault(condition.topic, []).append(condition))
     return groups
 
 

@@ -13,14 +13,15 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
 from pyconsul_agent.capabilities import Capability, servers_lacking
 from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, NothingToDismiss, PermissionDenied
-from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.ops.monitoring.condition import Condition, Topic
 from pyconsul_agent.ops.monitoring.findings.observations import ServerObserver
 from pyconsul_agent.ops.monitoring.problems.catalog import CatalogRules
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
-from pyconsul_agent.ops.monitoring.problems.grouping import by_topic, describe_problem, to_problem
+from pyconsul_agent.ops.monitoring.problems.grouping import by_topic_in_slices, describe_problem, to_problem
 from pyconsul_agent.ops.monitoring.problems.maintenance import MaintenanceTimes
 from pyconsul_agent.ops.monitoring.watchdog import Watchdog
 from pyconsul_agent.record import Record, replace
@@ -36,7 +37,7 @@ from pyconsul_agent.server.metadata_tables import (
     SERVER_COUNT,
 )
 from pyconsul_agent.server.service_gauges import REMOVED_SERVICE_SAMPLES, SERVICES_MAX
-from pyconsul_agent.state.failing_instances import MAINTENANCE
+from pyconsul_agent.state.failing_instances import MAINTENANCE, FailingInstance
 from pyconsul_agent.state.recorder import ReplacedRow
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs import methods
@@ -53,6 +54,7 @@ from pyconsul_agent.structs.notifications import (
     ProblemList,
 )
 from pyconsul_agent.structs.requests import NodeSpecificRequest
+from pyconsul_agent.structs.slices import Steps, each_in_slices, pause_if_large
 from pyconsul_agent.wire.go.gotypes import quote
 
 BATCH_S = 1.0
@@ -65,6 +67,8 @@ class Evaluation(Record):
     """The conditions that a server derives from its state."""
 
     conditions: Sequence[Condition]
+    groups: Mapping[Topic, Sequence[Condition]]
+    failing_instances: Sequence[FailingInstance]
     excused_machines: Set[str]
     """The lowercase names of the machines that may be away."""
 
@@ -87,6 +91,7 @@ class ProblemMonitor(RPCService):
         self._situation: object = None
         self._evaluation: Evaluation | None = None
         self._evaluated_version: object = None
+        self._evaluation_lock = asyncio.Lock()
         self._deadline = Deadline(core.env.clock)
         self._members = core.lan.members
         self._log = core.log
@@ -128,7 +133,7 @@ class ProblemMonitor(RPCService):
         self._clean_up()
         if self.is_leading():
             await self._expectations.store(self.raft)
-            self.evaluate()
+            await self.evaluate()
             await self._maintenance.store(self.raft)
             await self._delete_unreadable_rows()
 
@@ -201,30 +206,37 @@ class ProblemMonitor(RPCService):
         except ConsulError as error:  # the restore itself is committed
             self._log.warn("failed to keep the current problems and incidents after a restore", error=str(error))
 
-    def evaluate(self) -> Evaluation:
+    async def evaluate(self) -> Evaluation:
         """Return the conditions of machines, services and gateways. This costs nothing unless something has changed."""
-        if self._deadline.take_expired():
-            self.changed.notify()
-        version = (self.store.generation, self.changed.version)
-        if self._evaluation is None or version != self._evaluated_version:
-            self._clean_up()
-            self._evaluation = self._apply_rules()
-            self._evaluated_version = version
-        return self._evaluation
+        async with self._evaluation_lock:
+            if self._deadline.take_expired():
+                self.changed.notify()
+            version = (self.store.generation, self.changed.version)
+            if self._evaluation is None or version != self._evaluated_version:
+                self._clean_up()
+                self._evaluation = await run_paced(self._apply_rules())
+                self._evaluated_version = version
+            return self._evaluation
 
-    def _apply_rules(self) -> Evaluation:
+    def _apply_rules(self) -> Steps[Evaluation]:
         rules = CatalogRules(self.store, self._expectations)
-        conditions = rules.failures() + self._maintenance.evaluate(rules.maintenance())
+        conditions = yield from rules.failures()
+        yield from pause_if_large(rules.instances)
+        conditions += self._maintenance.evaluate(rules.maintenance())
         if len(self.store.tables.config_entries):
             from pyconsul_agent.ops.monitoring.problems.gateways import gateway_conditions
 
             conditions += gateway_conditions(self.store.tables, self._deadline.has_passed_wall)
-        return Evaluation(conditions, rules.excused_machines)
+        groups = yield from by_topic_in_slices(conditions)
+        return Evaluation(conditions, groups, rules.instances, rules.excused_machines)
 
-    def gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
-        """Yield the number of problems, and the services that are down. Call it once per metrics interval."""
-        conditions = [condition for condition in self.evaluate().conditions if condition.severity != MAINTENANCE]
-        problems = [to_problem(group) for group in by_topic(conditions).values()]
+    async def gauges(self) -> list[tuple[str, float, Mapping[str, str]]]:
+        """Return the number of problems, and the services that are down. Call it once per metrics interval."""
+        groups = (await self.evaluate()).groups.values()
+        problems = await run_paced(each_in_slices(groups, _unexcused_problem, len))
+        return list(self._gauges_of([problem for problem in problems if problem is not None]))
+
+    def _gauges_of(self, problems: Sequence[Problem]) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         counts = Counter((problem.kind, problem.severity) for problem in problems)
         self._gauge_labels.update(counts)
         for kind, severity in sorted(self._gauge_labels):
@@ -256,8 +268,9 @@ class ProblemMonitor(RPCService):
         problems = []
         maintenance = []
         hidden_count = 0
-        for group in by_topic(self.evaluate().conditions).values():
-            problem = _readable_part(group, authorizer, is_member=is_member)
+        groups = (await self.evaluate()).groups.values()
+        readable_part = partial(_readable_part, authorizer=authorizer, is_member=is_member)
+        for group, problem in zip(groups, await run_paced(each_in_slices(groups, readable_part, len)), strict=True):
             if problem is None:
                 hidden_count += any(condition.severity != MAINTENANCE for condition in group)
             elif problem.severity == MAINTENANCE:
@@ -331,6 +344,11 @@ def _share_a_member(first: Tables, second: Tables) -> bool:
     """Return whether the same commit registered the same agent in both states, which shows a common history."""
     node_keys = {(node.id, node.create_index) for node in first.nodes.scan() if node.id}
     return any((node.id, node.create_index) in node_keys for node in second.nodes.scan())
+
+
+def _unexcused_problem(conditions: Sequence[Condition]) -> Problem | None:
+    unexcused = [condition for condition in conditions if condition.severity != MAINTENANCE]
+    return to_problem(unexcused) if unexcused else None
 
 
 def _readable_part(conditions: Sequence[Condition], authorizer: Authorizer, *, is_member: bool) -> Problem | None:

@@ -17,6 +17,7 @@ from pyconsul_agent.ops.monitoring.problems.grouping import by_topic, to_problem
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.notifications import Incident, Problem, Receiver
+from pyconsul_agent.structs.slices import run_steps
 
 RECEIVER = Receiver(label="", url="")
 
@@ -45,7 +46,7 @@ def messages(conditions_at, duration_s, receiver=RECEIVER):
     for now in range(duration_s):
         if now and not alarms.is_timing and conditions_at(now) == conditions_at(now - 1):
             continue
-        alarms.update(by_topic(conditions_at(now)), incidents.values(), now)
+        run_steps(alarms.update(by_topic(conditions_at(now)), incidents.values(), now))
         for topic in dict.fromkeys([*incidents, *alarms.news()]):
             before = incidents.get(topic, Incident(reported={}))
             after = incidents[topic] = alarms.revised(topic, before)
@@ -93,7 +94,7 @@ def test_quiet_hour_resets_damping():
 def test_new_leader_reports_recent_unreported_outage(elected_at, is_news):
     alarms = Alarms(RECEIVER)
     for now in range(elected_at):
-        alarms.update(by_topic([WEB] if now < 40 else []), [], now)
+        run_steps(alarms.update(by_topic([WEB] if now < 40 else []), [], now))
     assert bool(alarms.news()) is is_news
 
 
@@ -104,7 +105,7 @@ def test_staggered_instance_starts_do_not_form_outage():
 def test_server_pause_does_not_count_as_outage():
     alarms = Alarms(RECEIVER)
     for now in (0, 1, 100):
-        alarms.update(by_topic([WEB]), [], now)
+        run_steps(alarms.update(by_topic([WEB]), [], now))
     assert alarms.news() == {}
 
 
@@ -171,7 +172,7 @@ def test_incident_of_an_earlier_release_covers_only_what_it_says(conditions, is_
     incident = Incident(problem=Problem(kind="node", name="s3", severity="critical", summary=CHECK.summary))
     alarms = Alarms(RECEIVER)
     for now in range(40):
-        alarms.update(by_topic(conditions), [incident], now)
+        run_steps(alarms.update(by_topic(conditions), [incident], now))
     assert bool(alarms.news()) is is_news
 
 
