@@ -70,7 +70,7 @@ def _list_cases(config: pytest.Config) -> list[tuple[str, str, int]]:
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Generate one test per seed."""
-    if "seed" in metafunc.fixturenames:
+    if "layout" in metafunc.fixturenames:
         metafunc.parametrize(("layout", "family", "seed"), _list_cases(metafunc.config))
 
 

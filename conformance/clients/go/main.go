@@ -2,6 +2,8 @@
 //
 // Usage: drive VERSION, with CONSUL_HTTP_ADDR and a management token in CONSUL_HTTP_TOKEN. VERSION is the agent's
 // present_version. ../go_client.py starts the clusters and sets the other variables that it expects.
+//
+// `drive hold KEY` only holds a lock, and prints "held" and then "lost".
 package main
 
 import (
@@ -27,6 +29,10 @@ var (
 )
 
 func main() {
+	if len(os.Args) == 3 && os.Args[1] == "hold" {
+		hold(os.Args[2])
+		return
+	}
 	if len(os.Args) != 2 {
 		log.Fatal("usage: drive VERSION")
 	}
@@ -51,6 +57,15 @@ func main() {
 		run("acl", laterACLs)
 		run("operator", laterOperator)
 	}
+}
+
+// hold takes a lock with the default options, which never retry the query that watches it.
+func hold(key string) {
+	lock := must(must(api.NewClient(api.DefaultConfig())).LockKey(key))
+	lost := must(lock.Lock(nil))
+	fmt.Println("held")
+	<-lost
+	fmt.Println("lost")
 }
 
 // run reports an unexpected error as a failed step, so that the other areas still run.

@@ -1,0 +1,80 @@
+"""What applications that never retry notice of a server's outage: beside Consul 1.16.4, and in virtual time."""
+
+import asyncio
+import os
+
+import pytest
+
+from conformance.differences.agents import BINARIES, LATER
+from conformance.differences.outage_machines import RealMachines, SimulatedMachines
+from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, STEADY_SERVER, Scenario, table
+from pyconsul_agent.sim.world import World
+from tests.support.addresses import claimed_net, worker_ip
+from tests.support.processes import OURS
+from tests.support.programs import Missing
+from tests.support.tiers import seed_params
+from tests.support.waiting import SLOWNESS
+
+AGENTS = (STEADY_SERVER, CLIENT, REMOTE_SERVER)
+UNPLANNED = ("crashes", "pauses")
+ELECTION_S = 12.0
+"""The longest election timeout with the default `raft_multiplier`, and the time to abort calls to the old leader."""
+
+
+def assert_as_promised(event, outcome):
+    """Planned work is not noticed. A crash may fail each writer's write in flight, and a pause also delays."""
+    assert outcome.write_count > 0
+    assert outcome.lost_locks + outcome.wrong_results == [], event
+    assert outcome.read_errors == [], event
+    assert len(outcome.write_errors) <= (len(AGENTS) if event.endswith(UNPLANNED) else 0), event
+    assert outcome.late_responses == [] or event.endswith("pauses"), event
+
+
+def simulate(seed, events):
+    async def whole(machines):
+        scenario = Scenario(machines.site, pause_s=1.0, burst_pause_s=0.05)
+        async with scenario.running(AGENTS):
+            outcomes = {event: await scenario.cause(event, machines) for event in events}
+        await machines.cluster.stop()
+        assert machines.cluster.bug_log_lines == []
+        return outcomes
+
+    with World(seed) as world:
+        return world.run(whole(SimulatedMachines(world)))
+
+
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=10))
+def test_applications_notice_only_what_is_promised(seed):
+    for event, outcome in simulate(seed, EVENTS).items():
+        assert_as_promised(event, outcome)
+        slowest_s = max(outcome.slowest_request_s, outcome.slowest_change_s)
+        assert slowest_s < (ELECTION_S + 1 if event.endswith("pauses") else 1.0), event
+
+
+async def observe(program, subnet, directory):
+    machines = RealMachines(program, subnet, directory)
+    try:
+        scenario = Scenario(machines.site, pause_s=0.25, burst_pause_s=0.01, late_after_s=SLOWNESS)
+        async with scenario.running(AGENTS):
+            return {event: await scenario.cause(event, machines) for event in EVENTS}
+    finally:
+        machines.close()
+
+
+@pytest.mark.long
+async def test_applications_see_no_more_errors_than_with_consul(tmp_path):
+    if not (consul := os.environ.get(BINARIES[LATER])):
+        raise Missing(f"${BINARIES[LATER]} names no binary of Consul {LATER}")
+    with claimed_net(worker_ip("127.0.78")) as our_subnet, claimed_net(worker_ip("127.0.79")) as consul_subnet:
+        ours, theirs = await asyncio.gather(
+            observe(OURS, our_subnet, tmp_path / "pyconsul"), observe((consul,), consul_subnet, tmp_path / "consul")
+        )
+    print(table({"pyconsul": ours, "Consul": theirs}))
+    for event in EVENTS:
+        print(event, *ours[event].faults, sep="\n    ")
+    # Which server an application uses is random, so one run of Consul may be spared. The promise is the fixed bound.
+    for event in EVENTS:
+        assert_as_promised(event, ours[event])
+    for kind in ("read_errors", "write_errors", "lost_locks"):
+        our_count, their_count = (sum(len(getattr(run[event], kind)) for event in EVENTS) for run in (ours, theirs))
+        assert our_count <= their_count, kind
