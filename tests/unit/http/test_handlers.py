@@ -79,9 +79,9 @@ class Site:
         self.defaults = Defaults("dc1", "node-a", tokens=OwnTokens({"default": "agent-token"}))
         self.log = SilentLog()
         self.cache = Cache(self.caller, RealClock(), random.Random(1), self.log)
-        extra_args = (
-            (self.cache,) if family in CACHED_FAMILIES else (AsyncMock(return_value=()),) if family is Status else ()
-        )
+        extra_args = (self.cache,) if family in CACHED_FAMILIES else ()
+        if family is Status:
+            extra_args = (AsyncMock(return_value=()), self.defaults.tokens)
         self.family = family(self.caller, self.defaults, *extra_args)
         self.pipeline = Pipeline(RouteTable(self.family.routes()), rules or Rules(), self.log)
 
