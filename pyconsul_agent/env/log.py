@@ -8,7 +8,7 @@ User-visible events are logged by name, and the logger chooses their classic or 
     server_removed(pool, name, address, datacenter) raft_follower(address, leader) raft_candidate(address, term)
     raft_leader(address) raft_lease_lost raft_no_peers raft_bootstrap(peers) raft_election_start(last_leader)
     raft_election_again raft_election_won(tally) raft_vote_refused(candidate, leader) raft_duplicate_vote(term)
-    raft_vote_denied(candidate, reason) raft_elected_by_empty_logs(last_index)
+    raft_vote_denied(candidate, reason) raft_elected_by_empty_logs(last_index) raft_taking_over(last_leader)
     leadership_acquired leadership_lost leader_elected(node) raft_pipelining(peer_id, address)
     raft_pipeline_aborted(peer_id, address) raft_peer_removed(peer_id, address, last_index)
     raft_restore_undone(index, last_index) raft_handover(reason) raft_foreign_log(peer_id, address) raft_stray(address)

@@ -158,7 +158,7 @@ def _campaign(s: State, now: float, *, last_leader: str = "", from_transfer: boo
         s.timer_at = _quick_retry_deadline(s, now)
     else:
         s.timer_at = now + s.random_timeout(s.config.election_timeout_s)
-    s.event("raft_election_start", last_leader=last_leader)
+    s.event("raft_taking_over" if from_transfer else "raft_election_start", last_leader=last_leader)
     if s.config.pre_vote and not from_transfer and not _is_quorum(s, {s.me.id}, {}):
         _request_pre_votes(s)
     else:

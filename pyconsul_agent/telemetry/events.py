@@ -360,6 +360,13 @@ _EVENT_TEMPLATES: dict[str, Template] = {
     ),
     "raft_bootstrap": _raft_bootstrap,
     "raft_election_start": _raft_election_start,
+    "raft_taking_over": _simple_template(
+        INFO,
+        "The leader is handing over, starting election",
+        _RAFT_LOGGER,
+        "the leader is handing over, starting election",
+        pairs={"last-leader": "last_leader"},
+    ),
     "raft_election_again": _simple_template(
         WARN,
         "Election timeout reached, restarting election",

@@ -13,7 +13,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import ConsulError, NetError, NetTimeout, Removed, format_os_error
+from pyconsul_agent.errors import ConsulError, Disconnected, NetError, NetTimeout, NoLeader, Removed, format_os_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import WAIT_S, EnrollmentClient, Unfit
@@ -314,7 +314,8 @@ class Renewal:
                     yield address
 
     def _record_failure(self, server: str, error: ConsulError) -> None:
+        """Record a server's error. The first unavailable server in a round is probably restarting: no warning."""
+        is_routine = not self._errors_by_server and isinstance(error, NetError | Disconnected | NoLeader)
         self._errors_by_server[server] = error
-        self._throttled_log.emit(
-            self._log.warn, "cannot renew the enrollment with a server", server=server, error=str(error)
-        )
+        write = self._log.debug if is_routine else self._log.warn
+        self._throttled_log.emit(write, "cannot renew the enrollment with a server", server=server, error=str(error))
