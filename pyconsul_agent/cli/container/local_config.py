@@ -7,8 +7,11 @@ its own copy from the user's files, which it never replaces.
 from __future__ import annotations
 
 import os
+import shutil
 
-HIDDEN_FILE = ".pyconsul-local"
+HIDDEN_DIR = ".pyconsul-local"
+HIDDEN_FILE = f"{HIDDEN_DIR}/config"
+"""The agent ignores a subdirectory, but would warn of a file without an extension."""
 LINK_NAMES = ("local.json", "local_env.json", "local.hcl", "local_env.hcl")
 """The second name of each format is used if the user has a file with the first name. The agent reads it afterwards."""
 
@@ -26,8 +29,11 @@ def is_copy(path: str) -> bool:
 def write_copy(directory: str, text: str) -> None:
     """Add the configuration to a directory, in place of an earlier copy. Raises OSError."""
     remove_copy(directory)
+    hidden_dir = os.path.join(directory, HIDDEN_DIR)
+    os.mkdir(hidden_dir)
+    os.chmod(hidden_dir, 0o755)  # noqa: S103 - the container's script may start the agent as any user
     with open(os.path.join(directory, HIDDEN_FILE), "x", encoding="utf-8") as file:
-        os.fchmod(file.fileno(), 0o644)  # the container's script may start the agent as any user
+        os.fchmod(file.fileno(), 0o644)
         file.write(text)
     extension = extension_for(text)
     link = os.path.join(directory, f"local.{extension}")
@@ -42,6 +48,6 @@ def remove_copy(directory: str) -> None:
         link = os.path.join(directory, name)
         if is_copy(link):
             os.unlink(link)
-    hidden_file = os.path.join(directory, HIDDEN_FILE)
-    if os.path.lexists(hidden_file):  # on a read-only mount, even unlinking a missing file fails
-        os.unlink(hidden_file)
+    hidden_dir = os.path.join(directory, HIDDEN_DIR)
+    if os.path.lexists(hidden_dir):  # on a read-only mount, even removing a missing file fails
+        shutil.rmtree(hidden_dir)

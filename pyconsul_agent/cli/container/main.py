@@ -66,8 +66,8 @@ def _copy_local_config(host: Host) -> None:
         write_copy(directory, host.environ["CONSUL_LOCAL_CONFIG"])
     except OSError as error:
         _report(
-            f"cannot write CONSUL_LOCAL_CONFIG to {directory} ({error.strerror}), so `consul agent` will run without "
-            "it: make the directory writable, or start the agent with `docker-entrypoint.sh agent`"
+            f"cannot write CONSUL_LOCAL_CONFIG to {directory} ({error.strerror}), so a plain `consul agent` will run "
+            "without it. `docker-entrypoint.sh agent` does not need this file"
         )
 
 

@@ -397,6 +397,7 @@ def test_copy_of_environment_config_is_replaced_and_is_not_the_users_file(tmp_pa
     write_copy(str(tmp_path), 'datacenter = "old"')
     write_copy(str(tmp_path), '{"datacenter": "new"}')
     assert {path.name: path.read_text() for path in tmp_path.glob("local*")} == {"local.json": '{"datacenter": "new"}'}
+    assert [path.name for path in tmp_path.iterdir() if path.is_file()] == ["local.json"]
     assert RealHost({}).config_texts(str(tmp_path)) == {}
 
 
