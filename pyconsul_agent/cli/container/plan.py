@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 
+from pyconsul_agent import patterns
 from pyconsul_agent.cli.container.arguments import flag_values, has_flag
 from pyconsul_agent.cli.container.hints import other_image_warning, unused_data_warning
 from pyconsul_agent.cli.container.host import NET_BIND_SERVICE, SETGID, SETUID, Host
@@ -20,6 +21,9 @@ ADDRESS_VARIABLES = {"CONSUL_BIND": "-bind", "CONSUL_CLIENT": "-client"}
 """The variables that hold a whole flag. Each takes precedence over the variable with the suffix `_INTERFACE`."""
 PUBLIC_RECURSOR = "8.8.8.8"
 """The DNS server that progrium/consul used for names outside its domain."""
+_ONLY_STARTS_AGENT = patterns.pattern(
+    r"(?:[\w/]*/)?(?:consul|pyconsul|docker-entrypoint\.sh) +agent\b(?:[^;&|\n]|\\\n)*"
+)
 
 
 class User(Record):
@@ -87,7 +91,18 @@ def make_plan(arguments: Sequence[str], host: Host) -> StartPlan:
         return _plan_other_command(rest, host)
     if not host.is_program(first):
         raise Failure(f"{first} is neither a pyconsul command nor a program in this image")
-    return StartPlan(arguments, copies_local_config=_local_config_path(host) is not None)
+    return StartPlan(_with_exec(arguments), copies_local_config=_local_config_path(host) is not None)
+
+
+def _with_exec(arguments: Sequence[str]) -> Sequence[str]:
+    """Make `sh -c 'consul agent ...'` replace the shell, so that the agent receives the signal of `docker stop`.
+
+    The official image's shell does that for any last command. Debian's never does.
+    """
+    match arguments:
+        case ["sh" | "/bin/sh" as shell, "-c", script, *rest] if _ONLY_STARTS_AGENT.fullmatch(script.strip()):
+            return [shell, "-c", f"exec {script.strip()}", *rest]
+    return arguments
 
 
 def official_config_dir(host: Host) -> str:

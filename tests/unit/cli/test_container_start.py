@@ -407,3 +407,18 @@ def test_copy_of_environment_config_keeps_the_users_local_json(tmp_path):
     assert [path.read_text() for path in sorted(tmp_path.glob("*.json"))] == ["mine", "{}"]
     remove_copy(str(tmp_path))
     assert [path.name for path in tmp_path.iterdir()] == ["local.json"]
+
+
+@pytest.mark.parametrize(
+    ("script", "is_replaced"),
+    [
+        ("consul agent -dev -node=$(hostname)\n", True),
+        ("/bin/consul agent \\\n  -server", True),
+        ("consul agent -dev & wait", False),
+        ("consul agent -dev\necho ended", False),
+        ("consul members", False),
+    ],
+)
+def test_shell_that_only_starts_the_agent_is_replaced_by_it(script, is_replaced):
+    expected = f"exec {script.strip()}" if is_replaced else script
+    assert list(make_plan(["sh", "-c", script], Host()).command) == ["sh", "-c", expected]
