@@ -27,6 +27,7 @@ from pyconsul_agent.api.transports.lanes import Limits
 
 if TYPE_CHECKING:
     import httpx
+    import httpx2
     from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
     from requests.adapters import HTTPAdapter
 
@@ -164,6 +165,15 @@ class Consul(BlockingClient):
         Accepts the same options as `httpx.HTTPTransport`.
         """
         from pyconsul_agent.api.for_httpx import ServiceTransport
+
+        return ServiceTransport(self._directory, **options)
+
+    def httpx2_transport(self, **options: Any) -> httpx2.BaseTransport:
+        """Return a transport for `httpx2.Client(transport=...)` that resolves service names in URLs.
+
+        Accepts the same options as `httpx2.HTTPTransport`.
+        """
+        from pyconsul_agent.api.for_httpx2 import ServiceTransport
 
         return ServiceTransport(self._directory, **options)
 

@@ -26,6 +26,7 @@ from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
     import httpx
+    import httpx2
 
     from pyconsul_agent.api.connect.service import ServiceTLS
 
@@ -184,6 +185,15 @@ class Consul(Client):
         Accepts the same options as `httpx.AsyncHTTPTransport`.
         """
         from pyconsul_agent.api.for_httpx import AsyncServiceTransport
+
+        return AsyncServiceTransport(self._directory, **options)
+
+    def httpx2_transport(self, **options: Any) -> httpx2.AsyncBaseTransport:
+        """Return a transport for `httpx2.AsyncClient(transport=...)` that resolves service names in URLs.
+
+        Accepts the same options as `httpx2.AsyncHTTPTransport`.
+        """
+        from pyconsul_agent.api.for_httpx2 import AsyncServiceTransport
 
         return AsyncServiceTransport(self._directory, **options)
 

@@ -320,9 +320,38 @@ def test_unreadable_settings_error_names_key(client, consul):
         load_settings(client)
 
 
+@pytest.fixture
+def httpx2():
+    return pytest.importorskip("httpx2", reason="needs the httpx2 extra")
+
+
+def test_httpx2_fails_over_and_raises_its_own_errors(client, instance, httpx2):
+    instance("refuses")
+    seen = instance()
+    with httpx2.Client(transport=client.httpx2_transport(), timeout=30) as http:
+        assert http.put(f"{URL}/a", content=b"1").status_code == 200
+        with pytest.raises(httpx2.ConnectError, match="missing"):
+            http.get("http://missing.service.consul")
+    with httpx.Client(transport=client.httpx_transport(), timeout=30) as http:
+        assert http.get(f"{URL}/b").status_code == 200
+    assert seen == [("PUT", "web.service.consul", "/a", b"1"), ("GET", "web.service.consul", "/b", b"")]
+
+
+def test_async_httpx2_fails_over(client, instance, httpx2):
+    async def get():
+        async with Consul(client.url) as consul, httpx2.AsyncClient(transport=consul.httpx2_transport()) as http:
+            return await http.get(URL, timeout=30)
+
+    instance("refuses")
+    instance()
+    with closing(LoopThread("httpx2")) as thread:
+        assert thread.run(get()).status_code == 200
+
+
 @pytest.mark.parametrize(
     ("module", "extra", "call"),
     [
+        ("httpx2", "httpx2", lambda client: client.httpx2_transport()),
         ("httpx", "httpx", lambda client: client.httpx_transport()),
         ("requests", "requests", lambda client: client.requests_adapter()),
         ("pydantic_settings", "settings", lambda client: client.settings_source(BaseSettings, "shop")),
