@@ -77,8 +77,12 @@ class Consul(BlockingClient):
         super().__init__(BlockingCaller(self))
         self._release_retrier = ReleaseRetrier(self._caller)
         self._caller.connection = connection
+        self._caller.is_closed = self._has_closed
         self._caller.retry_release = self._release_retrier.start
         self._directory = BlockingDirectory(self._caller, connection)
+
+    def _has_closed(self) -> bool:
+        return self._transports[0].is_closed
 
     def __repr__(self) -> str:
         return f"sync.Consul({self.url!r})"
@@ -96,7 +100,7 @@ class Consul(BlockingClient):
         return self._connection.url
 
     def __enter__(self) -> Self:
-        if self._transports[0].is_closed:
+        if self._has_closed():
             self._transports = [
                 HTTPTransport(agent_connection, self._limits) for agent_connection in self._agents.connections
             ]

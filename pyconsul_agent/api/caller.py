@@ -41,6 +41,8 @@ class Caller:
 
     None if the client is never closed and therefore must not start background jobs.
     """
+    is_closed: Callable[[], bool] = staticmethod(lambda: False)
+    """A function that returns whether the client has been closed."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport

@@ -73,8 +73,12 @@ class Consul(Client):
         super().__init__(Caller(self))
         self._release_retrier = ReleaseRetrier(self._caller)
         self._caller.connection = connection
+        self._caller.is_closed = self._has_closed
         self._caller.retry_release = self._release_retrier.start
         self._directory = AsyncDirectory(self._caller, connection)
+
+    def _has_closed(self) -> bool:
+        return self._is_closed
 
     def __repr__(self) -> str:
         return f"Consul({self.url!r})"

@@ -4,6 +4,10 @@ A release wakes every waiter, and each attempt is an entry in the Raft log, even
 a race draws a random delay before its next attempt. As in Wi-Fi's collision avoidance, the delay runs down only while
 the lock is free, and what is left of it carries over to the next release. Long waiters therefore come first, and the
 lock stays free only for the shortest of all delays.
+
+A waiter that was queued behind another in its process (`lock_queue.py`) also starts with a delay. Otherwise a busy
+process would have a waiter without a delay ready at every release, and another process that had once lost a race would
+hardly ever find the lock free.
 """
 
 from __future__ import annotations
@@ -26,7 +30,14 @@ class ContentionBackoff:
     def note_lost_race(self, took_s: float) -> None:
         """Choose a new random delay. `took_s`, the failed attempt's duration, estimates the collision window."""
         self._lost_race_count = min(self._lost_race_count + 1, LOST_RACES_MAX)
-        self._backoff_left_s = random.uniform(0, min(took_s * GROWTH_FACTOR**self._lost_race_count, DELAY_S_MAX))  # noqa: S311
+        self._choose_delay(took_s * GROWTH_FACTOR**self._lost_race_count)
+
+    def give_way(self, took_s: float) -> None:
+        """Choose a random delay that lets other processes go first. `took_s` is the duration of a write."""
+        self._choose_delay(took_s * GROWTH_FACTOR)
+
+    def _choose_delay(self, window_s: float) -> None:
+        self._backoff_left_s = random.uniform(0, min(window_s, DELAY_S_MAX))  # noqa: S311
         self._free_since = None
 
     def delay_s(self, now: float, *, is_free: bool) -> float:

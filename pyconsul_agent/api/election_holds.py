@@ -25,6 +25,7 @@ from __future__ import annotations
 import math
 import os
 from base64 import b64encode
+from collections.abc import Hashable
 from dataclasses import replace
 from http import HTTPStatus
 from typing import Any
@@ -84,6 +85,10 @@ class ElectionHold(LockHold):
                 self._revived_entry = entry
         self._marked_entry = entry if entry is not None and _marked_lock_delay_s(entry) else None
         return entries
+
+    def _queue_name(self) -> Hashable:
+        """Queue behind no other candidate, because each must see the mark itself to notice when it disappears."""
+        return object()
 
     def _lock_delay_s(self) -> float:
         return NO_LOCK_DELAY_S

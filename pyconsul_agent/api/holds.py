@@ -16,6 +16,7 @@ import copy
 import math
 import os
 from abc import ABC, abstractmethod
+from collections.abc import Hashable
 from dataclasses import dataclass, replace
 from typing import Self
 
@@ -35,6 +36,7 @@ from pyconsul_agent.api.errors import (
     is_passing,
 )
 from pyconsul_agent.api.kv_calls import KV_PATH, Entry, delete_key, write_key
+from pyconsul_agent.api.lock_queue import QueuePlace
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.rows import list_parser, parse_id
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shielded
@@ -124,6 +126,7 @@ class Hold(ABC):
         """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
         self._contention = ContentionBackoff()
+        self._was_queued = False
         self._loss_reason = "the lock has not been acquired"
 
     @property
@@ -162,11 +165,17 @@ class Hold(ABC):
         if settings.marks_session:
             self._name = f"{settings.session_name} ({os.urandom(8).hex()})"
         try:
-            await self._wait_to_acquire()
+            with QueuePlace(self._caller, self._queue_name()) as place:
+                self._was_queued = await place.wait(self._acquire_deadline)
+                await self._wait_to_acquire()
         except BaseException:
             await shielded(self._caller, self.give_up(WAIT_OVERRUN_MAX_S))
             raise
         self._loss_reason = ""
+
+    def _queue_name(self) -> Hashable:
+        """Return a value that is equal for the waiters that Consul would treat alike."""
+        return self.key, self.flags
 
     async def _wait_to_acquire(self) -> None:
         caller = self._caller
@@ -201,6 +210,8 @@ class Hold(ABC):
         if not self.session:  # report a conflict before creating a session
             self._fencing_token(await self._read_keys(caller, 0, self._limit_s()))
             await self._open()
+            if self._was_queued:
+                self._contention.give_way(caller.now() - self._renewed_at)
         await self._renew_if_due()
         wait_s = max(min(wait_s, min(self._acquire_deadline, self._renew_at) - caller.now()), 0)
         entries = await self._read_keys(caller, wait_s, self._limit_s(wait_s))

@@ -7,6 +7,7 @@ check-and-set. See `holds` for the logic shared with locks.
 from __future__ import annotations
 
 import json
+from collections.abc import Hashable
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call, Options
@@ -34,6 +35,9 @@ class SemaphoreHold(Hold):
         self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")
         self._limit = limit
         super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, terms)
+
+    def _queue_name(self) -> Hashable:
+        return self.key, self.flags, self._limit
 
     def _read(self) -> Call[list[Entry]]:
         return read_tree(self._prefix, {"consistent": True})

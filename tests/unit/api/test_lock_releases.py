@@ -98,7 +98,7 @@ async def test_waiter_writes_scale_linearly(consul, kind):
     await consul.kv.put("end", "")
     entries = (await consul.kv.entry("end")).index
     print(f"{waiters} waiters made {entries} entries")
-    assert entries < waiters * {"lock": 11, "semaphore": 18}[kind]  # a stampede makes over 30 for each
+    assert entries < waiters * {"lock": 5, "semaphore": 7}[kind]  # each writes 4 or 6, and none loses a race
 
 
 def test_contention_backoff_elapses_only_while_lock_is_free():
