@@ -121,7 +121,9 @@ def project(folder: Path, python: Path, clone: Path, applications: Sequence[str]
             (folder / "programs" / f"{Path(page).stem}_{number}.py").write_text(code)
     (folder / "pytest.ini").write_text(SETTINGS)
     (folder / "test_programs.py").write_text(RUNNER)
-    (folder / "test_pytest_page.py").write_text("\n".join(read_examples(clone / "docs/guides/pytest.md")))
+    examples = read_examples(clone / "docs/guides/pytest.md")
+    without_extras = [code for code in examples if "pydantic" not in code]
+    (folder / "test_pytest_page.py").write_text("\n".join(without_extras))
     for name in applications:
         shutil.copytree(clone / "examples" / name, folder / name)
     run_checked([python.with_name("consul"), "version"], folder)

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.calls import PARSE_ERRORS, ReadOptions
+from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import RequestFailed, is_passing
 from pyconsul_agent.api.jobs import Job, LatestValueQueue, call_back, check_callback
 from pyconsul_agent.api.kv_calls import Entry, read_tree
@@ -33,6 +34,8 @@ RETRY_S = 2.0
 SAVE_TIMEOUT_S = 1.0
 """How long a change waits for the local copy to be written."""
 SAVE_POLL_S = 0.005
+WAIT_TIMEOUT_S = 10.0
+WAIT_POLL_S = 0.005
 
 
 class _LiveSettingsBase(Generic[S]):
@@ -86,6 +89,19 @@ class _LiveSettingsBase(Generic[S]):
         """
         watch = self._watch
         return self._error or (None if watch is None else watch.failure)
+
+    async def _wait_until(self, condition: Callable[[S], object], timeout: Duration) -> S:
+        timeout_s = to_seconds(timeout)
+        deadline = self._caller.now() + timeout_s
+        while True:
+            value = self.value
+            if condition(value):
+                return value
+            if self._caller.now() >= deadline:
+                text = f"the settings under {self._keys.folder} did not meet the condition within {timeout_s:g} s"
+                error = self.error
+                raise TimeoutError(text if error is None else f"{text}: {error}")
+            await self._caller.pause(WAIT_POLL_S)
 
     async def _load(self) -> None:
         """Load the initial value from the leader, falling back to the local copy and then to any server.
@@ -243,6 +259,10 @@ class LiveSettings(_LiveSettingsBase[S]):
     async def __aexit__(self, *_: object) -> None:
         await shielded(self._caller, self._stop())
 
+    async def wait_until(self, condition: Callable[[S], object], timeout: Duration = WAIT_TIMEOUT_S) -> S:
+        """Wait until `condition(value)` is true, and return that value. Raises TimeoutError, which includes `error`."""
+        return await self._wait_until(condition, timeout)
+
 
 class BlockingLiveSettings(_LiveSettingsBase[S]):
     """Settings that reload automatically. Create them with `settings = consul.live_settings(Settings, "shop")`.
@@ -294,6 +314,10 @@ class BlockingLiveSettings(_LiveSettingsBase[S]):
             self._record_error(error)
         finally:
             self._start(follow)
+
+    def wait_until(self, condition: Callable[[S], object], timeout: Duration = WAIT_TIMEOUT_S) -> S:
+        """Wait until `condition(value)` is true, and return that value. Raises TimeoutError, which includes `error`."""
+        return run_blocking(self._wait_until(condition, timeout))
 
     def close(self) -> None:
         """Stop reloading. `value` keeps returning the last settings."""

@@ -55,6 +55,22 @@ def test_invalid_value_is_logged_redacted_and_last_good_one_kept(client, caplog)
         assert (settings.value.capacity, settings.error, changes.empty()) == (2, None, True)
 
 
+def test_wait_until_returns_the_changed_value_or_says_why_not(client):
+    with client.live_settings(Shop, "shop") as settings:
+        client.kv.put("shop/capacity", "2")
+        assert settings.wait_until(lambda value: value.capacity == 2, PATIENCE_S) is settings.value
+        client.kv.put("shop/capacity", "many")
+        wait_for(lambda: settings.error, "the error")
+        with pytest.raises(TimeoutError, match=r"within 0\.01 s: .*shop/capacity"):
+            settings.wait_until(lambda value: value.capacity == 3, timeout="10ms")
+
+
+async def test_async_wait_until_returns_the_changed_value(consul):
+    async with consul.client.live_settings(Shop, "shop") as settings:
+        await consul.kv.put("shop/capacity", "2")
+        assert (await settings.wait_until(lambda value: value.capacity > 1, PATIENCE_S)).capacity == 2
+
+
 def test_precedence_is_keys_then_environment_then_defaults(client, monkeypatch):
     class Settings(BaseSettings, env_prefix="SHOP_"):
         color: str = "default"

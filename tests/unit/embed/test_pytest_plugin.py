@@ -35,7 +35,7 @@ def tests(tmp_path):
 def test_documented_examples_pass(tests):
     page = (ROOT / "docs/guides/pytest.md").read_text()
     outcome, output = tests("\n".join(re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)))
-    assert outcome == {"passed": 5}, output
+    assert outcome == {"passed": 6}, output
 
 
 FORMS = """
