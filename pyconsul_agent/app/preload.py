@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import importlib
 from collections.abc import Iterator
+from importlib.util import find_spec
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env import package_files
@@ -55,7 +56,6 @@ PRELOADED_LIBRARIES = (
     "html",
     "mimetypes",
     "pstats",
-    "re2",
     "unicodedata",
 )
 """The external modules that our code or its libraries import lazily."""
@@ -90,11 +90,11 @@ def needed_modules(options: Options) -> Iterator[str]:
         skipped_modules.update(PLAIN_CLIENT_EXCLUSIONS)
     yield from _walk_submodules(ROOT_PACKAGE, skipped_modules)
     yield from PRELOADED_LIBRARIES
-    if any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan)):
-        from importlib.util import find_spec
-
-        if find_spec("yaml") is not None:
-            yield "yaml"
+    if find_spec("re2") is not None:  # it has no wheel for some platforms
+        yield "re2"
+    uses_kubernetes = any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan))
+    if uses_kubernetes and find_spec("yaml") is not None:
+        yield "yaml"
 
 
 def _walk_submodules(package: str, skipped_modules: set[str]) -> Iterator[str]:

@@ -14,6 +14,7 @@ from typing import Any
 from pyconsul_agent import patterns
 from pyconsul_agent.record import Record
 
+NO_RE2 = "regular expressions need the package google-re2, which is not installed with this agent"
 CHARACTERS_MAX = 4096
 SIZE_MAX = 4096
 """The maximum number of characters and classes in an expression after counted repeats are expanded.
@@ -97,8 +98,10 @@ def re2_syntax_error(text: str) -> str | None:
 
     Unlike `compile_regexp`, this accepts what only Go refuses, and any size. Very long expressions are not checked.
     """
-    import re2
-
+    try:
+        import re2
+    except ModuleNotFoundError:
+        return NO_RE2
     if len(text) > CHARACTERS_MAX:
         return None
     options = re2.Options()
@@ -126,8 +129,10 @@ def _encode_utf8(text: str) -> bytes:
 
 
 def _compile(text: str, size: int, width: int, captures_groups: bool) -> Regexp:
-    import re2
-
+    try:
+        import re2
+    except ModuleNotFoundError:
+        raise BadRegexp(NO_RE2) from None
     if surrogate_match := _SURROGATE_PATTERN.search(text):
         raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[surrogate_match.start() :]}`")
     if size > SIZE_MAX:
