@@ -50,7 +50,7 @@ _EXPORT_SOURCES = {
 }
 """The module and internal name for each export.
 
-They are imported on first use, so that the client does not load the agent, which cannot run on Windows.
+They are imported on first use, so that the client does not load the agent.
 """
 
 

@@ -12,6 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from pyconsul_agent.api.reloading import ReloadingValue, can_reload
 from pyconsul_agent.env import address_file
+from pyconsul_agent.env.platforms import require_unix
 from pyconsul_agent.errors import ConfigError, DecodeError
 
 DEFAULT_ADDRESS = "127.0.0.1:8500"
@@ -144,6 +145,7 @@ def from_environment(
         raise ConfigError(f"a TLS context was given, but the URL is not https: {text}")
     connection = Connection(text, token.strip(), authorization=authorization, _token_file=token_file)
     if text.startswith("unix://"):
+        require_unix("a unix:// address")
         return replace(connection, unix_path=text.removeprefix("unix://"))
     connection = replace(connection, url=text.rstrip("/"))
     if _scheme(text) == "http":

@@ -33,7 +33,7 @@ MEMINFO_FIELDS = {
     "commitlimit": "CommitLimit",
 }
 """Maps the memory fields in the response to their names in /proc/meminfo."""
-_GO_ARCH_BY_MACHINE = {"x86_64": "amd64", "aarch64": "arm64", "i686": "386"}
+_GO_ARCH_BY_MACHINE = {"x86_64": "amd64", "AMD64": "amd64", "ARM64": "arm64", "aarch64": "arm64", "i686": "386"}
 """Maps the kernel's architecture names to Consul's, which scripts expect."""
 
 
@@ -139,6 +139,8 @@ def _system_info(files: Files, hostname: str, now_ns: int) -> Ordered:
 
 
 def _disk(path: str) -> Mapping[str, Any]:
+    if not hasattr(os, "statvfs"):
+        return Ordered(path=path)
     try:
         disk = os.statvfs(path)
     except OSError:

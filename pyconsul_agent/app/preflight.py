@@ -22,11 +22,26 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.config.validate import ConfigWarning
 from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.platforms import require_unix
 from pyconsul_agent.env.syslog import FACILITIES
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.cluster.backup.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspector
+
+
+def check_platform(options: Options) -> None:
+    """Raise ConfigError if an option needs Unix and this is Windows. `validate` accepts files for other machines."""
+    unix_features = {
+        "a data directory": options.data_dir,
+        "enable_script_checks": options.enable_script_checks,
+        "enable_local_script_checks": options.enable_local_script_checks,
+        "enable_syslog": options.enable_syslog,
+        "a Unix socket": list(unix_socket_paths(options)),
+    }
+    for feature, is_used in unix_features.items():
+        if is_used:
+            require_unix(feature)
 
 
 def check_options(options: Options, environ: Mapping[str, str]) -> None:

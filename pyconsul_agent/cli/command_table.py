@@ -296,6 +296,9 @@ COMMANDS: dict[str, Entry] = {
     "watch": Entry("Watches cluster data for changes", "watch:WATCH"),
 }
 
+UNIX_COMMANDS = ("connect redirect-traffic", "install", "lock", "operator recover", "upgrade")
+"""The commands that are refused on Windows. They need users, process groups, systemd or a data directory."""
+
 HELP_SECTIONS = {
     "Run an agent": "agent validate reload install upgrade version",
     "Inspect the cluster": "status ui members catalog history troubleshoot monitor",

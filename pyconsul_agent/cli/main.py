@@ -12,10 +12,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
 from pyconsul_agent.cli.command import Command, Context, without_join_tokens
-from pyconsul_agent.cli.command_table import COMMANDS, HELP_SECTIONS, Entry, load
+from pyconsul_agent.cli.command_table import COMMANDS, HELP_SECTIONS, UNIX_COMMANDS, Entry, load
 from pyconsul_agent.cli.examples import EXAMPLES
 from pyconsul_agent.cli.failures import NO_AGENT_ADVICE, NO_AGENT_IN_CONTAINER_ADVICE, NO_LEADER_ADVICE, Failure
 from pyconsul_agent.cli.flags import HelpRequested, SetupError, UsageError, parse, with_defaults
+from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import format_os_error
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -41,7 +42,7 @@ def main(
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             # Values may be arbitrary bytes. Undecodable input is written back unchanged, regardless of the locale.
-            stream.reconfigure(encoding="utf-8", errors="surrogateescape")
+            stream.reconfigure(encoding="utf-8", errors="surrogateescape", newline="\n")
     context = Context(
         out=out or sys.stdout,
         err=err or sys.stderr,
@@ -98,6 +99,8 @@ def _handle_completion(context: Context, argv: list[str]) -> int | None:
 def _flags_of(name: str) -> list[str]:
     if not name:
         return ["autocomplete-install", "autocomplete-uninstall", "help", "version"]
+    if not IS_UNIX and name in UNIX_COMMANDS:
+        return []
     entry = COMMANDS[name]
     flag_names = [flag.name for flag in load(entry).all_flags() if not flag.hidden] if entry.target else []
     return [*flag_names, "help"]
@@ -105,7 +108,7 @@ def _flags_of(name: str) -> list[str]:
 
 def _program() -> str:
     """Return the name by which the user invoked the program."""
-    name = os.path.basename(sys.argv[0])
+    name = os.path.basename(sys.argv[0]).removesuffix(".exe")
     return name if name in PROGRAM_NAMES else PROGRAM_NAMES[0]
 
 
@@ -132,8 +135,11 @@ def _dispatch(context: Context, argv: list[str], program: str) -> int:
             entry = Entry(entry.synopsis, old_target)
     if not entry.target:
         return _print_group_usage(context, entry, remaining_args, program, name)
+    if not IS_UNIX and name in UNIX_COMMANDS:
+        return context.print_error(f"Error: {needs_unix_message(f'`{program} {name}`')}")
     command = load(entry)
-    if name != "agent" and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
+    # On Windows, Ctrl-C must keep ending the process, because a handler would not run during a blocking request.
+    if name != "agent" and IS_UNIX and signal.getsignal(signal.SIGINT) is signal.SIG_DFL:
         signal.signal(signal.SIGINT, signal.default_int_handler)  # some commands handle Ctrl-C themselves
     return _run(context, command, remaining_args, program, name)
 

@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 
 from pyconsul_agent.agent.watches import WatchResponse
 from pyconsul_agent.app.compose import Agent
+from pyconsul_agent.app.preflight import check_platform
 from pyconsul_agent.config.build import check
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.merge import merge
@@ -134,6 +135,7 @@ class Instance:
         if not config.get("data_dir") and config.get("bootstrap_expect") == 1:  # common in single-server configurations
             config = {key: value for key, value in config.items() if key != "bootstrap_expect"}
         self.options = build_options(config, self._env)
+        check_platform(self.options)
         self.options = replace(  # the peers are in this process, so compression would only waste CPU
             self.options,
             gossip_lan=replace(self.options.gossip_lan, compression=False),

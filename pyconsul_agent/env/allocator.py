@@ -12,6 +12,7 @@ import sys
 
 from pyconsul_agent.env.cache_budget import MIB
 from pyconsul_agent.env.memory import read_memory_limit
+from pyconsul_agent.env.platforms import IS_UNIX
 from pyconsul_agent.env.real import RealFiles
 
 ALLOCATOR_ENV_VAR = "PYTHONMALLOC"
@@ -25,6 +26,8 @@ def choose_allocator() -> None:
 
     Python reads its choice only at startup, so this replaces the process. Call it before reading any input.
     """
+    if not IS_UNIX:
+        return
     limit_bytes = read_memory_limit(RealFiles().read)
     if limit_bytes is None or limit_bytes > MALLOC_LIMIT_BYTES_MAX:
         return

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import time
 
+from pyconsul_agent.env import real_time
+
 _CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC) if hasattr(time, "clock_gettime") else None
 """The ID of the clock that includes time spent suspended.
 
@@ -14,4 +16,4 @@ it.
 
 def now() -> float:
     """Return the seconds since an arbitrary reference point."""
-    return time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)
+    return real_time.monotonic() if _CLOCK_ID is None else time.clock_gettime(_CLOCK_ID)

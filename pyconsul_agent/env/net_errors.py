@@ -13,6 +13,21 @@ import ssl
 
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 
+WINSOCK_TEXTS = {
+    10013: "permission denied",
+    10024: "too many open files",
+    10048: "address already in use",
+    10049: "cannot assign requested address",
+    10051: "network is unreachable",
+    10053: "software caused connection abort",
+    10054: "connection reset by peer",
+    10060: "connection timed out",
+    10061: "connection refused",
+    10065: "no route to host",
+}
+"""Linux's texts for the common socket errors of Windows, for which `os.strerror` returns "Unknown error"."""
+WINSOCK_ERRNO_MIN = 10000
+
 
 def error_text(error: OSError) -> str:
     """Return the error text without errno or path, starting in lowercase: `address already in use`."""
@@ -20,6 +35,8 @@ def error_text(error: OSError) -> str:
         return tls_reason(error)
     if isinstance(error, ConnectionResetError) and not error.args:  # the peer closed during a TLS handshake
         return "EOF"
+    if error.errno and error.errno >= WINSOCK_ERRNO_MIN:
+        return WINSOCK_TEXTS.get(error.errno, f"Winsock error {error.errno}")
     text = os.strerror(error.errno) if error.errno else str(error) or type(error).__name__
     return text[:1].lower() + text[1:]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import os
 import signal
 import subprocess
@@ -15,6 +16,7 @@ from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.base import ProcessResult
 from pyconsul_agent.env.descriptors import check_room
+from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.record import replace
 
@@ -199,6 +201,8 @@ class RealProcess:
 
         If a signal killed the program, `exit_code` is the negated signal number.
         """
+        if not IS_UNIX:
+            raise OSError(errno.ENOTSUP, needs_unix_message("running a program"))
         check_room()
         if not separate_errors:
             return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output)

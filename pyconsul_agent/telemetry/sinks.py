@@ -10,6 +10,8 @@ import os
 from collections.abc import Callable
 from typing import TextIO
 
+from pyconsul_agent.env.platforms import IS_UNIX
+
 DEFAULT_FILE_NAME = "consul.log"
 FILE_MODE = 0o640
 
@@ -113,7 +115,14 @@ class FileSink:
 
     def _rotate(self) -> None:
         stem, extension = os.path.splitext(self.path)
-        os.rename(self.path, f"{stem}-{self._wall_ns()}{extension}")
+        if not IS_UNIX:  # Windows cannot rename an open file
+            self.close()
+        try:
+            os.rename(self.path, f"{stem}-{self._wall_ns()}{extension}")
+        except OSError:
+            if not IS_UNIX:
+                self._open()
+            raise
         self._open()
         self._prune(stem, extension)
 

@@ -10,6 +10,7 @@ import socket
 from pathlib import Path
 
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
+from pyconsul_agent.env.platforms import require_unix
 from pyconsul_agent.env.real_net import address_family, bind_socket, connect_socket, set_stream_options
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
@@ -46,6 +47,8 @@ async def dial(address: Address) -> socket.socket:
 
 
 async def _connect_socket(address: Address) -> socket.socket:
+    if isinstance(address, str):
+        require_unix("a Unix socket")
     sock = socket.socket(socket.AF_UNIX if isinstance(address, str) else address_family(address[0]))
     try:
         sock.setblocking(False)
@@ -73,6 +76,7 @@ async def listen(address: Address, mode: int | None = None) -> socket.socket:
     For a Unix socket, `mode` sets the file permissions, and a stale socket file is replaced.
     """
     if isinstance(address, str):
+        require_unix("a Unix socket")
         sock = socket.socket(socket.AF_UNIX)
     else:
         sock = bind_socket(socket.SOCK_STREAM, "tcp", address[0] and (await _resolve_host(address[0]))[0], address[1])

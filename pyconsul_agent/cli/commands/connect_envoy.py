@@ -17,6 +17,7 @@ from pyconsul_agent.cli.envoy_grpc import agent_grpc_target, resolve_address, va
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.sidecars import find_sidecar_id
+from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
@@ -162,6 +163,8 @@ def _exec_envoy(context: Context, bootstrap: str, arguments: Sequence[str]) -> i
         return context.print_error(
             f'Couldn\'t find envoy binary: no executable "{name}"; install it or set -envoy-binary'
         )
+    if not IS_UNIX:
+        return context.print_error(f"Error: {needs_unix_message('starting Envoy (use -bootstrap instead)')}")
     if not any(word.startswith(HOT_RESTART_FLAGS) for word in arguments):
         arguments = ["--disable-hot-restart", *arguments]
     try:

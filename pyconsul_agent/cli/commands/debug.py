@@ -245,7 +245,7 @@ class _Capture:
 def _create_private_file(path: Path) -> BinaryIO:
     """Create a file that only its owner may read."""
     path.parent.mkdir(mode=0o700, exist_ok=True)
-    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600), "wb")
+    return open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | getattr(os, "O_NOFOLLOW", 0), 0o600), "wb")
 
 
 def _now() -> str:

@@ -28,7 +28,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.listings import fail_on_api_error
 from pyconsul_agent.cli.tables import align_to_tab_stops
 from pyconsul_agent.cli.terminal import Progress, ProgressReader
-from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.env.durable import fsync, set_mode
 from pyconsul_agent.errors import DecodeError, add_path_to_errors
 from pyconsul_agent.ops.cluster.recovery.sealed_ca import SHARED_KEY_NAME, ArchivedCA, new_key_text, read_key
 from pyconsul_agent.structs.raft import SnapshotMeta
@@ -318,7 +318,7 @@ def _write(path: str, chunks: Iterator[bytes], progress: Progress) -> None:
     """Write a private file and sync it to disk. Raises OSError, or APIError if the download ends early."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     with add_path_to_errors(path), open(descriptor, "wb") as file:
-        os.fchmod(descriptor, 0o600)
+        set_mode(descriptor, 0o600)
         for chunk in chunks:
             file.write(chunk)
             progress.add(len(chunk))

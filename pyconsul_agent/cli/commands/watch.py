@@ -17,6 +17,7 @@ from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.key_errors import key_error
+from pyconsul_agent.env.platforms import IS_UNIX
 from pyconsul_agent.version import PRESENTABLE_VERSIONS, first_version_with
 from pyconsul_agent.watch.handler import environment
 from pyconsul_agent.watch.plan import Failure, InvalidWatchError, Plan, WatchUpdate, parse
@@ -61,7 +62,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     def stop(number: int, frame: object) -> None:
         raise _Stopped
 
-    children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
+    if IS_UNIX:  # on Windows, the handler would not run until the blocking query returns
+        children.on_signals(stop, signal.SIGINT, signal.SIGTERM)
     try:
         if not arguments:
             context.print_line(_wait_for_change(context, api, plan).pretty())

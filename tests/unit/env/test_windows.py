@@ -1,0 +1,83 @@
+"""Agents run without Unix's modules and functions, as on Windows, and without google-re2."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from pyconsul_agent.env.net_errors import error_text
+from tests.support.waiting import PATIENCE_S
+
+ROOT = Path(__file__).resolve().parents[3]
+WITHOUT_UNIX = """
+import asyncio, os, signal, sys, time
+sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "re2", "resource", "termios", "uvloop"]))
+for module, names in (
+    (os, "O_CLOEXEC O_DIRECTORY O_NOFOLLOW O_PATH"),
+    (os, "fchmod fork geteuid killpg memfd_create pread pwrite statvfs sysconf"),
+    (time, "CLOCK_BOOTTIME CLOCK_MONOTONIC CLOCK_REALTIME clock_gettime clock_gettime_ns"),
+    (signal, "SIGALRM SIGBUS SIGCONT SIGHUP SIGKILL SIGPIPE SIGQUIT SIGTRAP SIGUSR1 SIGUSR2 SIGWINCH"),
+):
+    for name in names.split():
+        vars(module).pop(name, None)
+"""
+AGENT = """
+from pyconsul_agent import ConfigError, sync
+
+with sync.Agent() as agent:
+    agent.service("web", ttl="5s")
+    time.monotonic = lambda: 0.0  # as freezegun does
+    agent.advance("6s")
+    print(agent.client.instances("web"))
+    print(agent.send("GET", "/v1/catalog/nodes?filter=Node+matches+a").body.decode())
+for options in ({"data_dir": "data"}, {"enable_script_checks": True}):
+    try:
+        sync.Agent(**options).start()
+    except ConfigError as error:
+        print(error)
+"""
+IMPORTS = """
+from pyconsul_agent.app import preload
+from pyconsul_agent.cli.command_table import COMMANDS, UNIX_COMMANDS, load
+from pyconsul_agent.cli.main import main
+from pyconsul_agent.embed.instance import build_options
+from pyconsul_agent.env.real import real_env
+
+for name in preload.needed_modules(build_options({"server": True}, real_env())):
+    __import__(name)
+for name, entry in COMMANDS.items():
+    if entry.target and name not in UNIX_COMMANDS:
+        load(entry)
+print({main(name.split(), err=sys.stdout) for name in UNIX_COMMANDS})
+"""
+REFUSAL = "is not available on Windows, where pyconsul supports only development and tests"
+
+
+def run_without_unix(program, directory):
+    source = f"{WITHOUT_UNIX}sys.path.insert(0, {str(ROOT)!r})\n{program}"
+    done = subprocess.run(
+        [sys.executable, "-c", source], cwd=directory, capture_output=True, text=True, timeout=4 * PATIENCE_S
+    )
+    assert (done.returncode, done.stderr) == (0, "")
+    return done.stdout.splitlines()
+
+
+def test_agent_runs_and_refuses_what_is_missing(tmp_path):
+    instances, filter_error, *refusals = run_without_unix(AGENT, tmp_path)
+    assert instances == "[]"
+    assert "regular expressions need the package google-re2" in filter_error
+    assert refusals == [f"a data directory {REFUSAL}", f"enable_script_checks {REFUSAL}"]
+    assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.gate
+def test_every_module_and_command_loads_or_is_refused(tmp_path):
+    *refusals, exit_codes = run_without_unix(IMPORTS, tmp_path)
+    assert f"Error: `consul lock` {REFUSAL}" in refusals
+    assert exit_codes == "{1}"
+
+
+def test_winsock_errors_have_texts():
+    assert error_text(OSError(10048, "Unknown error")) == "address already in use"
+    assert error_text(OSError(10999, "Unknown error")) == "Winsock error 10999"
