@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache, lru_cache, partial
 from types import ModuleType
-from typing import Any, ClassVar
+from typing import Any
 
 from pyconsul_agent.api.caller import run_blocking
 from pyconsul_agent.api.directory import Directory
@@ -40,7 +40,7 @@ class _Pools:
 class Balancer:
     """The methods of a load-balancing transport for the library's `Client`."""
 
-    library: ClassVar[ModuleType]
+    library: ModuleType
 
     def __init__(self, directory: Directory, **options: Any) -> None:
         self._directory = directory
@@ -71,7 +71,7 @@ class Balancer:
 class AsyncBalancer:
     """The methods of a load-balancing transport for the library's `AsyncClient`."""
 
-    library: ClassVar[ModuleType]
+    library: ModuleType
 
     def __init__(self, directory: Directory, **options: Any) -> None:
         self._directory = directory
