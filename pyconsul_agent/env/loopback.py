@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from pyconsul_agent.env.platforms import IS_UNIX
 from pyconsul_agent.errors import ConfigError
 
 LOOPBACK_NETWORK = "127.64.0.0/10"
@@ -44,7 +45,9 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
     listens on it on all addresses. On other systems, agents share one address and use random ports, because two
     processes starting together would both find the preferred ports free.
     """
-    address = text = environ.get(ENV_VAR) or LOOPBACK_NETWORK
+    # Windows can bind other loopback addresses too, but Wine cannot keep them apart, so that would be untested.
+    default = LOOPBACK_NETWORK if IS_UNIX else SHARED_ADDRESS
+    address = text = environ.get(ENV_VAR) or default
     if text != SHARED_ADDRESS:
         network = _parse_network(text)
         random_address = str(network[1 + secrets.randbelow(network.num_addresses - 2)])
