@@ -137,7 +137,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.commands.acl": {"acl", "api", "cli", "wire", "errors"},
     "cli.commands.cluster_prepare": {"cli", "env", "ops", "wire", "structs", "errors"},
     "cli.commands.connect_proxy": {"api", "cli", "proxy", "telemetry", "errors"},
-    "cli.commands.connect_envoy": {"api", "cli", "cli.envoy_grpc", "xds", "structs", "errors", "version"},
+    "cli.commands.connect_envoy": {"api", "cli", "cli.envoy_grpc", "env", "xds", "structs", "errors", "version"},
     "cli.envoy_grpc": {"api", "cli", "env", "xds"},
     "cli.commands.validate": {"app", "cli", "config", "errors"},
     "cli.commands.agent": {"app", "cli", "env", "config", "telemetry", "structs", "errors", "version"},
