@@ -91,18 +91,23 @@ class QueuePlace:
 
 
 class _ThreadTurn:
-    """Wakes a waiting thread."""
+    """Wakes a waiting thread.
+
+    This is a bare lock because an interrupt can leave the inner lock of an `Event` held, which would block the waker.
+    """
 
     loop = None
 
     def __init__(self) -> None:
-        self._event = threading.Event()
+        self._gate = threading.Lock()
+        self._gate.acquire()
 
     def give(self) -> None:
-        self._event.set()
+        with suppress(RuntimeError):  # another waiter that left has already opened it
+            self._gate.release()
 
     async def wait(self, seconds: float) -> None:
-        self._event.wait(seconds)
+        self._gate.acquire(timeout=seconds)
 
 
 class _TaskTurn:

@@ -12,6 +12,7 @@ import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockLost, LockTimeout, NoAnswer, sync
 from pyconsul_agent.api import lock_queue
+from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 HOLDERS = {
@@ -219,6 +220,29 @@ def test_forked_child_does_not_wait_behind_its_parents_thread(consul):
                     os._exit(1)
         waiter.result(PATIENCE_S)
         assert os.waitpid(pid, 0)[1] == 0
+
+
+@pytest.mark.gate
+@pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python cannot interrupt a thread")
+def test_losing_an_outer_lock_interrupts_a_queued_thread(consul, monkeypatch):
+    has_outer = threading.Event()
+
+    def nest():
+        with client.lock("outer", interrupt=True):
+            has_outer.set()
+            take_blocking_turn(client)
+
+    monkeypatch.setattr(lock_queue, "POLL_S", 0.5)
+    with sync.Consul(consul.url) as client, ThreadPoolExecutor(2) as pool:
+        with HOLDERS["lock"](client):
+            first = pool.submit(take_blocking_turn, client)
+            wait_for(lambda: waiter_count() == 1, "the first waiter")
+            nested = pool.submit(nest)
+            wait_for(lambda: has_outer.is_set() and waiter_count() == 2, "the second waiter")
+            client.kv.delete("outer")
+            assert isinstance(nested.exception(PATIENCE_S), LockLost)
+            assert waiter_count() == 1
+        assert first.result(PATIENCE_S)
 
 
 def test_code_that_interrupts_a_waiter_does_not_wait_behind_it(consul):
