@@ -35,3 +35,20 @@ jobs:
         with:
           persist-credentials: false
       - run: scripts/test -m "docker and gate and not long" conformance/containers conformance/example
+
+  platforms:
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 15
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [windows-latest, macos-latest]
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+      - run: pip install --only-binary ":all:" ".[pytest]"
+      - run: python conformance/windows/smoke.py
