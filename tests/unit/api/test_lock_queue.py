@@ -7,11 +7,12 @@ import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
+from unittest.mock import Mock
 
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockLost, LockTimeout, NoAnswer, sync
-from pyconsul_agent.api import lock_queue
+from pyconsul_agent.api import contention, lock_queue
 from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
@@ -178,28 +179,20 @@ async def test_closing_a_client_ends_its_queued_waiter(consul, monkeypatch):
         await first
 
 
-@pytest.mark.gate
-async def test_busy_process_lets_another_take_its_turns(consul):
-    local_turns = 0
-    is_done = False
+async def test_next_waiter_leaves_a_gap_for_other_processes(consul, monkeypatch):
+    async def has_session():
+        return bool(await consul.client.sessions.all())
 
-    async def keep_busy(client):
-        nonlocal local_turns
-        while not is_done:
-            async with HOLDERS["lock"](client):
-                local_turns += 1
-                await asyncio.sleep(0.01)
-
-    # With another token, a client has its own queue, as in another process.
-    async with Consul(consul.url) as busy, Consul(consul.url, token="other") as other:
-        tasks = [asyncio.create_task(keep_busy(busy)) for _ in range(5)]
-        try:
-            for _ in range(10):
-                await take_turn(other, timeout=PATIENCE_S)
-        finally:
-            is_done = True
-            await asyncio.gather(*tasks)
-    assert local_turns < 100
+    monkeypatch.setattr(contention, "random", Mock(uniform=Mock(return_value=10 * PATIENCE_S)))
+    async with HOLDERS["lock"](consul.client):
+        first, second = await start_waiters(take_turn(consul.client), take_turn(consul.client))
+    await asyncio.wait_for(first, PATIENCE_S)
+    await eventually(has_session)
+    async with Consul(consul.url) as other:  # it has its own queue, as in another process
+        assert await take_turn(other, timeout=0)
+    assert not second.done()
+    second.cancel()
+    await asyncio.wait([second])
 
 
 @pytest.mark.gate
