@@ -1,6 +1,6 @@
 """The rules by which a restored or recovered cluster takes over the machines of the earlier one. No I/O.
 
-See docs/internals/decisions/0020-takeover.md.
+See docs/internals/recovery.md#what-protects-a-running-cluster.
 """
 
 from __future__ import annotations
