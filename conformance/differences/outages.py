@@ -107,6 +107,9 @@ class Scenario:
         await self.api.call("PUT", "/v1/catalog/register", {"Node": "external", "Address": "192.0.2.99"})
         await publish(self.api, "quiet", 1)
         await publish(self.api, "watched", 1)
+        for name in SERVERS:
+            # A stale watcher may start at any server, so each must have applied the data.
+            await self._until(lambda name=name: self._api_at(name).json("GET", "/v1/kv/watched/key?raw&stale"), name)
         for name in agents:
             await self._until(lambda name=name: self._api_at(name).json("GET", f"/v1/health/node/{client_node}"), name)
         self._application_count = len(agents)
