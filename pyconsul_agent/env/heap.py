@@ -2,7 +2,7 @@
 
 A full collection walks every object, which at 50,000 services stops the loop for half a second. Rows have no cycles, so
 whatever survives a slow collection is frozen: later collections skip it, and reference counts still free it. A cycle
-that was frozen and dies later stays until the heap has doubled and a thaw is due.
+that was frozen and dies later stays until the number of frozen objects has doubled and a thaw is due.
 """
 
 from __future__ import annotations
@@ -36,7 +36,6 @@ class HeapTuner:
 
     def __init__(self) -> None:
         self._gc_started_s = 0.0
-        self._has_frozen = False
         self._collect_after_cpu_s = COLLECT_AFTER_CPU_S
         self._collect_at_cpu_s = 0.0
 
@@ -58,17 +57,17 @@ class HeapTuner:
             gc.callbacks.remove(self._on_gc)
 
     async def _maintenance_loop(self) -> None:
-        baseline_blocks = sys.getallocatedblocks()
+        baseline_count = gc.get_freeze_count()
         while True:
             for _ in range(UNFREEZE_EVERY_ROUNDS):
                 await sleep(MAINTENANCE_INTERVAL_S)
                 self._collect_if_due()
                 release_freed_memory()
-            if self._has_frozen and sys.getallocatedblocks() > 2 * baseline_blocks:
+            if gc.get_freeze_count() > 2 * baseline_count:
                 gc.unfreeze()
                 gc.collect()
-                baseline_blocks = sys.getallocatedblocks()
-                self._has_frozen = False
+                gc.freeze()
+                baseline_count = gc.get_freeze_count()
 
     def _collect_if_due(self) -> None:
         if time.process_time() >= self._collect_at_cpu_s:
@@ -80,7 +79,6 @@ class HeapTuner:
             self._gc_started_s = time.thread_time()
         elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_GC_S:
             gc.freeze()
-            self._has_frozen = True
 
 
 def _map_large_buffers() -> None:

@@ -1,12 +1,16 @@
 """Regular garbage collections follow the work that an agent does."""
 
 import asyncio
+import os
+import subprocess
+import sys
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from pyconsul_agent.env import heap
+from tests.support.processes import ROOT
 
 GIB = 1024**3
 ROUNDS = 12
@@ -33,3 +37,36 @@ async def test_only_an_idle_agent_with_enough_memory_skips_collections(
     with pytest.raises(asyncio.CancelledError):
         await heap.HeapTuner().run(AsyncMock())
     assert collector.collect.call_count == collections
+
+
+THAW_PROGRAM = """
+import asyncio, gc, weakref
+from pyconsul_agent.env import heap
+
+class Cycle:
+    pass
+
+async def main():
+    heap.MAINTENANCE_INTERVAL_S, heap.UNFREEZE_EVERY_ROUNDS = 0, 1
+    tuner = asyncio.create_task(heap.HeapTuner().run(lambda: asyncio.sleep(0)))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    cycle = Cycle()
+    cycle.rows = [[cycle] for _ in range(3 * gc.get_freeze_count())]
+    gc.freeze()
+    reference = weakref.ref(cycle)
+    del cycle
+    for _ in range(5):
+        await asyncio.sleep(0)
+    print("freed" if reference() is None else "kept")
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("allocator", ["pymalloc", "malloc"])
+def test_frozen_garbage_is_freed_with_either_allocator(allocator):
+    environ = {**os.environ, "PYTHONMALLOC": allocator}
+    output = subprocess.check_output([sys.executable, "-c", THAW_PROGRAM], env=environ, cwd=ROOT, text=True)
+    assert output.strip() == "freed"
