@@ -1,6 +1,6 @@
 """An agent with little memory restarts with an allocator that can reuse the memory of deleted rows."""
 
-import os
+import json
 import subprocess
 import sys
 
@@ -12,8 +12,8 @@ from tests.support.processes import ROOT
 
 pytestmark = needs_proc
 
-PROGRAM = """#!{python}
-import os, sys
+PROGRAM = """#!{python} {options}
+import json, subprocess, sys
 from pathlib import Path
 from pyconsul_agent.env import allocator, memory
 
@@ -24,24 +24,43 @@ rows = rows[::2000]
 used_bytes = memory.read_anonymous_bytes(lambda path: Path(path).read_bytes())
 values = [b"x" * 100_000 for _ in range(300)]
 growth_bytes = memory.read_anonymous_bytes(lambda path: Path(path).read_bytes()) - used_bytes
-print(os.environ.get("PYTHONMALLOC"), Path("/proc/self/comm").read_text(), sys.argv[1], growth_bytes)
+print(json.dumps(dict(
+    growth_bytes=growth_bytes,
+    command=[Path("/proc/self/comm").read_text().strip(), *sys.argv[1:]],
+    is_optimized=bool(sys.flags.optimize),
+    inherited=subprocess.check_output("/usr/bin/env", text=True).splitlines(),
+)))
 """
+
+
+def run_agent(directory, limit_bytes, options, variables):
+    (directory / "pyconsul_agent").symlink_to(ROOT / "pyconsul_agent")
+    script = directory / "consul"
+    script.write_text(PROGRAM.format(python=sys.executable, options=options, limit_bytes=limit_bytes))
+    script.chmod(0o755)
+    return json.loads(subprocess.check_output([script, "agent"], env=variables))
 
 
 @pytest.mark.gate
 @pytest.mark.parametrize(
-    ("limit_bytes", "chosen", "expected"),
-    [(256 * MIB, "", "malloc"), (256 * MIB, "pymalloc", "pymalloc"), (1024 * MIB, "", "None"), (None, "", "None")],
+    ("limit_bytes", "options", "chosen", "is_reused"),
+    [
+        pytest.param(256 * MIB, "", {}, True, id="small"),
+        pytest.param(256 * MIB, "", {"PYTHONMALLOC": "pymalloc"}, False, id="small, with Python's allocator"),
+        pytest.param(256 * MIB, "-E", {}, True, id="pipx"),
+        pytest.param(256 * MIB, "-E", {"PYTHONMALLOC": "malloc"}, True, id="pipx, with the C library's allocator"),
+        pytest.param(256 * MIB, "-E", {"PYTHONMALLOC": "pymalloc"}, False, id="pipx, with Python's allocator"),
+        pytest.param(256 * MIB, "-sE", {}, False, id="other options that ignore the environment"),
+        pytest.param(1024 * MIB, "", {}, False, id="large"),
+        pytest.param(None, "", {}, False, id="unknown"),
+    ],
 )
-def test_large_values_reuse_the_memory_of_deleted_rows_under_a_small_limit(tmp_path, limit_bytes, chosen, expected):
-    script = tmp_path / "consul"
-    script.write_text(PROGRAM.format(python=sys.executable, limit_bytes=limit_bytes))
-    script.chmod(0o755)
-    environ = {name: value for name, value in os.environ.items() if name != "PYTHONMALLOC"}
-    environ["PYTHONPATH"] = str(ROOT)
-    if chosen:
-        environ["PYTHONMALLOC"] = chosen
-    output = subprocess.run([script, "agent"], env=environ, capture_output=True, text=True, check=True).stdout
-    allocator, process_name, argument, growth_bytes = output.split()
-    assert (allocator, process_name, argument) == (expected, "consul", "agent")
-    assert (int(growth_bytes) < 10 * MIB) == (allocator == "malloc")
+def test_large_values_reuse_the_memory_of_deleted_rows_under_a_small_limit(
+    tmp_path, limit_bytes, options, chosen, is_reused
+):
+    variables = {"LC_ALL": "C.UTF-8", "PYTHONOPTIMIZE": "1", **chosen}
+    report = run_agent(tmp_path, limit_bytes, options, variables)
+    assert (report["growth_bytes"] < 10 * MIB) == is_reused
+    assert report["command"] == ["consul", "agent"]
+    assert report["is_optimized"] == (not options)
+    assert dict(line.split("=", 1) for line in report["inherited"]) == variables
