@@ -23,8 +23,28 @@ Features are then loaded on first use, which saves memory where the files never 
 """
 DELAY_S = 1.0
 ROOT_PACKAGE = "pyconsul_agent"
-NON_AGENT_MODULES = ("__main__", "api", "cli", "embed", "proxy", "pytest_plugin", "sim", "sync")
+NON_AGENT_MODULES = (
+    "__main__",
+    "api",
+    "app.rollback",
+    "cli",
+    "embed",
+    "env.external_work",
+    "env.link_faults",
+    "env.loop_thread",
+    "proxy",
+    "pytest_plugin",
+    "sim",
+    "simulate",
+    "sync",
+    "xds.bootstrap",
+    "xds.stat_tags",
+)
 PLAIN_CLIENT_EXCLUSIONS = (
+    "acl.filters",
+    "acl.logins",
+    "acl.methods",
+    "acl.visible",
     "app.enrollment",
     "app.first_start",
     "fsm",
@@ -34,8 +54,16 @@ PLAIN_CLIENT_EXCLUSIONS = (
     "ops.monitoring.problems",
     "raft",
     "runtime.raft",
+    "runtime.rpc.accept",
+    "runtime.rpc.requests",
+    "runtime.rpc.served_streams",
+    "runtime.rpc.server",
     "server",
     "state",
+    "wire.backup",
+    "wire.raft",
+    "wire.snapshot",
+    "wire.snapshot_records",
 )
 """The modules that only servers and enrolled clients load. The latter share code with servers, and can become one."""
 PRELOADED_LIBRARIES = (
@@ -59,6 +87,8 @@ PRELOADED_LIBRARIES = (
     "unicodedata",
 )
 """The external modules that our code or its libraries import lazily."""
+OPTIONAL_LIBRARIES = ("pwd", "re2")
+"""Lazily imported modules that some platforms lack."""
 
 
 async def preload(options: Options, log: Log) -> None:
@@ -90,8 +120,7 @@ def needed_modules(options: Options) -> Iterator[str]:
         skipped_modules.update(PLAIN_CLIENT_EXCLUSIONS)
     yield from _walk_submodules(ROOT_PACKAGE, skipped_modules)
     yield from PRELOADED_LIBRARIES
-    if find_spec("re2") is not None:  # it has no wheel for some platforms
-        yield "re2"
+    yield from (name for name in OPTIONAL_LIBRARIES if find_spec(name) is not None)
     uses_kubernetes = any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan))
     if uses_kubernetes and find_spec("yaml") is not None:
         yield "yaml"

@@ -26,7 +26,7 @@ from pyconsul_agent.__main__ import main
 sys.exit(main())
 """
 """The agent, with a line in its log for each module that it loads."""
-UNREACHED_SCRIPT = """
+PRELOAD_SCRIPT = """
 import ast, asyncio, sys, types
 from pathlib import Path
 import pyconsul_agent.app.process
@@ -34,9 +34,11 @@ from pyconsul_agent.app import preload
 from pyconsul_agent.config.options import Options
 
 preload.DELAY_S = 0
-asyncio.run(preload.preload(Options(server=True), types.SimpleNamespace(debug=len)))
+asyncio.run(preload.preload(Options(server=sys.argv[1] == "server"), types.SimpleNamespace(debug=len)))
+"""
+UNREACHED_SCRIPT = """
 for name, module in list(sys.modules.items()):
-    if name.startswith("pyconsul_agent.") and not name.endswith("loop_thread"):
+    if name.startswith("pyconsul_agent."):
         nodes = ast.walk(ast.parse(Path(module.__file__).read_text()))
         functions = [node for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)]
         for node in (node for function in functions for node in ast.walk(function)):
@@ -57,11 +59,34 @@ CHECKS = [
 ]
 
 
+def run_after_preload(role, script):
+    """Return the words that `script` prints in a process that has preloaded what an agent with this role needs."""
+    command = [sys.executable, "-c", PRELOAD_SCRIPT + script, role]
+    return set(subprocess.check_output(command, cwd=ROOT, text=True).split())
+
+
 @pytest.mark.gate
 def test_function_level_imports_are_preloaded():
-    done = subprocess.run([sys.executable, "-c", UNREACHED_SCRIPT], cwd=ROOT, capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
-    assert set(done.stdout.split()) == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
+    unreached = run_after_preload("server", UNREACHED_SCRIPT)
+    assert unreached == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
+
+
+@pytest.mark.gate
+def test_a_plain_client_leaves_out_only_what_servers_and_enrolled_agents_import():
+    for_others = ("server.", "runtime.raft.", "ops.cluster.", "ops.monitoring.", "app.enrollment", "app.first_start")
+    unreached = {name.removeprefix("pyconsul_agent.") for name in run_after_preload("client", UNREACHED_SCRIPT)}
+    assert {name for name in unreached if not name.startswith(for_others)} == {"uvloop", "yaml"}
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("role", "unused_packages"),
+    [("server", {"sim", "api", "embed"}), ("client", {"sim", "api", "embed", "fsm", "raft", "state"})],
+)
+def test_preloading_reaches_no_package_that_the_agent_cannot_use(role, unused_packages):
+    loaded = run_after_preload(role, "print(*sys.modules)")
+    assert "pyconsul_agent.xds" in loaded
+    assert {package for package in unused_packages if f"pyconsul_agent.{package}" in loaded} == set()
 
 
 def use_everything(agent, token):
