@@ -108,22 +108,22 @@ def makes(options: argparse.Namespace) -> Iterator[list[Make]]:
 
 
 _BUILD = """
-import json, os, platform, sys, sysconfig
+import json, os, platform, ssl, sys, sysconfig
 flags = [str(sysconfig.get_config_var(name)) for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS")]
-print(json.dumps([platform.python_version(), os.path.realpath(sys.executable), " ".join(flags)]))
+print(json.dumps([platform.python_version(), ssl.OPENSSL_VERSION, os.path.realpath(sys.executable), " ".join(flags)]))
 """
 
 
 def interpreter(python: str) -> str:
-    """Describe an interpreter: its version, its path and whether it was built with profile-guided optimization."""
-    version, path, flags = json.loads(first_line(python, "-c", _BUILD))
+    """Describe an interpreter: its version, OpenSSL and path, and whether it has profile-guided optimization."""
+    version, openssl, path, flags = json.loads(first_line(python, "-c", _BUILD))
     if "--enable-optimizations" in flags or "-fprofile-use" in flags:
         build = "PGO (by its build flags)"
     elif Path(path).parent == Path("/usr/bin") and Path("/etc/debian_version").exists():
         build = "PGO (as Debian's package)"  # its sysconfig describes the shared library's build instead
     else:
         build = "NO PGO in its build flags"
-    return f"Python {version}, {path}, {build}"
+    return f"Python {version}, {openssl}, {path}, {build}"
 
 
 def first_line(*command: str) -> str:

@@ -54,8 +54,9 @@ def cpu_rates(agents: list[Server], seconds: float) -> list[float]:
     return [(cpu_ms(agent) - start) / seconds for agent, start in zip(agents, starts, strict=True)]
 
 
-def resident_mib(agent: Server) -> float:
-    (kib,) = re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{agent.pid}/status").read_text())
+def private_mib(agent: Server) -> float:
+    """Return the memory that a limit must cover. That excludes the program's files, which the kernel can drop."""
+    (kib,) = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{agent.pid}/status").read_text())
     return int(kib) / 1024
 
 
@@ -64,8 +65,8 @@ def idle(site: BusySite, seconds: float) -> Costs:
     return {
         "three servers, cpu ms/s": sum(rates[1:]),
         "client, cpu ms/s": rates[0],
-        "largest server, MiB": max(map(resident_mib, site.agents[1:])),
-        "client, MiB": resident_mib(site.client),
+        "largest server, private MiB": max(map(private_mib, site.agents[1:])),
+        "client, private MiB": private_mib(site.client),
     }
 
 
