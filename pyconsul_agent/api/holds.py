@@ -208,9 +208,10 @@ class Hold(ABC):
         """Read the keys and try to acquire the lock. Returns None on success, or how long the next read may block."""
         caller = self._caller
         if not self.session:  # report a conflict before creating a session
-            self._fencing_token(await self._read_keys(caller, 0, self._limit_s()))
+            entries = await self._read_keys(caller, 0, self._limit_s())
+            self._fencing_token(entries)
             await self._open()
-            if self._was_queued:
+            if self._was_queued and not self._leaves_room(entries):
                 self._contention.give_way(caller.now() - self._renewed_at)
         await self._renew_if_due()
         wait_s = max(min(wait_s, min(self._acquire_deadline, self._renew_at) - caller.now()), 0)
@@ -475,6 +476,10 @@ class Hold(ABC):
     @abstractmethod
     def _has_room(self, entries: list[Entry]) -> bool:
         """Return whether there is room for another holder. Raises LockConflict."""
+
+    def _leaves_room(self, entries: list[Entry]) -> bool:
+        """Return whether there would still be room for others after this client has become a holder."""
+        return False
 
     @abstractmethod
     async def _try_acquire(self, entries: list[Entry]) -> bool:

@@ -79,6 +79,9 @@ class SemaphoreHold(Hold):
     def _has_room(self, entries: list[Entry]) -> bool:
         return len(self._holders(self._own_key(entries))) < self._limit
 
+    def _leaves_room(self, entries: list[Entry]) -> bool:
+        return len(self._holders(self._own_key(entries))) + 1 < self._limit
+
     async def _try_acquire(self, entries: list[Entry]) -> bool:
         options: Options = {"timeout": self._limit_s()}
         if self._contender_entry(entries) is None and not await self._claim_key(self.session, options):

@@ -195,6 +195,18 @@ async def test_next_waiter_leaves_a_gap_for_other_processes(consul, monkeypatch)
     await asyncio.wait([second])
 
 
+async def test_queued_waiters_pause_only_before_the_last_slot_of_a_semaphore(consul, monkeypatch):
+    monkeypatch.setattr(contention, "random", Mock(uniform=Mock(return_value=10 * PATIENCE_S)))
+    semaphores = [consul.client.semaphore("job", 4, interrupt=False) for _ in range(4)]
+    async with AsyncExitStack() as stack:
+        *early, last = (asyncio.create_task(stack.enter_async_context(semaphore)) for semaphore in semaphores)
+        await asyncio.wait_for(asyncio.gather(*early), PATIENCE_S)
+        async with Consul(consul.url) as other, other.semaphore("job", 4, timeout=0, interrupt=False):
+            assert not last.done()
+        last.cancel()
+        await asyncio.wait([last])
+
+
 @pytest.mark.gate
 def test_forked_child_does_not_wait_behind_its_parents_thread(consul):
     with sync.Consul(consul.url) as client, ThreadPoolExecutor(1) as pool:
