@@ -70,6 +70,14 @@ def run_cluster(directory: Path) -> None:
     succeed(directory, sys.executable, "-m", "pytest", "-q")
 
 
+def run_watch_handler(directory: Path) -> None:
+    """Run a handler whose command line has quotes. It fails, which ends the watch."""
+    (directory / "my handler.py").write_text("import sys; print(sys.argv[1:]); sys.exit(1)", "utf-8")
+    handler = f'"{sys.executable}" "my handler.py" "one argument"'
+    done = run(directory, *PROGRAM, "watch", "-type=key", "-key=color", handler)
+    assert b"['one argument']" in done.stdout, done.stdout + done.stderr
+
+
 def run_dev_agent(directory: Path) -> None:
     """Start `agent -dev`, run commands against it, and make it leave."""
     log_path = directory / "agent.log"
@@ -86,6 +94,7 @@ def run_dev_agent(directory: Path) -> None:
         succeed(directory, *PROGRAM, "snapshot", "restore", "state.snap")
         succeed(directory, *PROGRAM, "tls", "ca", "create")
         assert b"color" in succeed(directory, *PROGRAM, "watch", "-type=key", "-key=color")
+        run_watch_handler(directory)
         succeed(directory, *PROGRAM, "leave")
         assert agent.wait(TIMEOUT_S) == 0
     finally:

@@ -130,12 +130,13 @@ def _log(context: Context, kind: str, failure: Failure) -> None:
 
 def _run_handler(context: Context, argv: Sequence[str], update: WatchUpdate) -> str | None:
     """Run the handler with the result on its standard input, and return any error message."""
-    arguments = children.command_arguments(argv, shell=context.on("shell"), environ=context.environ)
+    command = children.portable_command(argv, shell=context.on("shell"), environ=context.environ)
     handler_environ = environment(context.environ, update.index)
     try:
-        process = children.start(arguments, handler_environ, stdin=subprocess.PIPE, out=context.out, err=context.err)
+        process = children.start(command, handler_environ, stdin=subprocess.PIPE, out=context.out, err=context.err)
     except OSError as error:
-        return f"Error starting handler: {children.describe_start_error(arguments[0], error)}"
+        program = command if isinstance(command, str) else command[0]
+        return f"Error starting handler: {children.describe_start_error(program, error)}"
     children.forward_signals(process)
     try:
         process.communicate(update.compact())
