@@ -30,6 +30,7 @@ from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedServic
 from pyconsul_agent.agent.rollback import Rollbacks, UndoLog
 from pyconsul_agent.agent.service_defaults import complete_service as complete_service
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.record import Record, replace
@@ -302,6 +303,8 @@ class Registry:
         if len(self.state.checks) >= CHECKS_MAX and check.check_id not in self.state.checks:
             raise ValueError(f"too many checks on this agent: {CHECKS_MAX}")
         if runs_code(check):
+            if not IS_UNIX:
+                raise ValueError(needs_unix_message("a script check"))
             if from_config and not (self._settings.scripts_local or self._settings.scripts_remote):
                 raise ValueError(LOCAL_SCRIPTS_OFF_ERROR)
             if not from_config and not self._settings.scripts_remote:

@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
+from pyconsul_agent.env.platforms import IS_UNIX
 from pyconsul_agent.errors import format_os_error
 
 NO_AGENT_ADVICE = (
     "No agent is reachable at that address. To use a running agent, pass -http-addr or set CONSUL_HTTP_ADDR.\n"
-    "To start one for development, run `pyconsul agent -dev`. For an installed one, see `systemctl status pyconsul`."
-)
+    "To start one for development, run `pyconsul agent -dev`."
+) + (" For an installed one, see `systemctl status pyconsul`." if IS_UNIX else "")
 NO_AGENT_IN_CONTAINER_ADVICE = (
     "No agent is reachable at that address. Run the command in the agent's container with `docker exec`, or pass "
     "-http-addr or set CONSUL_HTTP_ADDR.\nIf this is the agent's container, see `docker logs` for why it is not ready."

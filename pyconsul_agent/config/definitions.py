@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, TypeVar, cast
 
+from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import one_line
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import ServiceDefinition
@@ -161,4 +162,4 @@ def startup_warnings(
         *(check for service in (*services, *_sidecars(services)) for check in definition_checks(service)),
     ]
     if not scripts and any(map(runs_code, all_checks)):
-        yield LOCAL_SCRIPTS_OFF_ERROR
+        yield LOCAL_SCRIPTS_OFF_ERROR if IS_UNIX else needs_unix_message("a script check")

@@ -31,7 +31,10 @@ with sync.Agent() as agent:
     agent.advance("6s")
     print(agent.client.instances("web"))
     print(agent.send("GET", "/v1/catalog/nodes?filter=Node+matches+a").body.decode())
-for options in ({"data_dir": "data"}, {"enable_script_checks": True}):
+    script_check = b'{"Name": "disk", "Args": ["df"], "Interval": "9s"}'
+    print(agent.send("PUT", "/v1/agent/check/register", script_check).body.decode())
+checks = [{"name": "disk", "args": ["df"], "interval": "9s"}]
+for options in ({"data_dir": "data"}, {"enable_script_checks": True}, {"checks": checks}):
     try:
         sync.Agent(**options).start()
     except ConfigError as error:
@@ -67,7 +70,10 @@ def test_agent_runs_and_refuses_what_is_missing(tmp_path):
     instances, filter_error, *refusals = run_without_unix(AGENT, tmp_path)
     assert instances == "[]"
     assert "regular expressions need the package google-re2" in filter_error
-    assert refusals == [f"a data directory {REFUSAL}", f"enable_script_checks {REFUSAL}"]
+    assert refusals == [
+        f"{feature} {REFUSAL}"
+        for feature in ("a script check", "a data directory", "enable_script_checks", "checks[0]: a script check")
+    ]
     assert not list(tmp_path.iterdir())
 
 
