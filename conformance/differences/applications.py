@@ -276,7 +276,8 @@ class Applications:
             udp = await self._api.net.datagrams(lambda data, _, put=replies.put_nowait: put(data), "0.0.0.0", 0)
             try:
                 udp.send(question, (self._api.address, DNS_PORT))
-                message = dns.parse_message(await asyncio.wait_for(replies.get(), DNS_TIMEOUT_S))
+                async with asyncio.timeout(DNS_TIMEOUT_S):
+                    message = dns.parse_message(await replies.get())
                 if not message.answers:
                     await self._note_error(self._seen.outcome.read_errors, f"DNS: response code {message.rcode}")
             except TimeoutError:
