@@ -385,8 +385,13 @@ def _on_higher_term(s: State, term: int, now: float) -> None:
     has_no_rival = lease.has_no_rival(s, now)
     become_follower(s, now, term)
     if has_no_rival:
-        s.trusted_contact = None
-        s.timer_at = now
+        _campaign_at_once(s, now)
+
+
+def _campaign_at_once(s: State, now: float) -> None:
+    """Skip the election timeout that began when we stepped down."""
+    s.trusted_contact = None
+    s.timer_at = now
 
 
 def _on_append_accepted(s: State, peer: Peer, sequence: int, inflight: InflightRequest, now: float) -> None:
@@ -524,8 +529,16 @@ def quorum_contact(s: State, now: float) -> float:
 
 
 def check_quorum(s: State, now: float) -> None:
-    """Step down if no quorum has responded within the leader lease timeout."""
+    """Step down if no quorum has responded within the leader lease timeout, and ask to be elected again.
+
+    The missing voter may only be stalled. When it resumes, it reads our queued heartbeats, and then votes for no other
+    server for a whole heartbeat timeout. If we waited for our own timer too, a stall of 3 s would leave the cluster
+    without a leader for up to 10 s. Our pre-vote follows those heartbeats instead, and is granted at once. Servers that
+    have another leader by then refuse it.
+    """
     # Use the same arithmetic as `Raft.deadline`. With different rounding, a tick at the deadline could do nothing.
     if now >= quorum_contact(s, now) + s.config.leader_lease_timeout_s:
         s.event("raft_lease_lost")
         become_follower(s, now)
+        if s.config.pre_vote:
+            _campaign_at_once(s, now)

@@ -70,6 +70,25 @@ def test_watcher_outlasts_a_rolling_restart(mode):
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("stall_s", [3, 6])
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_stall_during_a_restart_delays_reads_no_longer_than_it_lasts(role, stall_s):
+    async def scenario(run):
+        await run.put("client1", "color", "blue")
+        stopped = run.cluster.leader
+        await stopped.stop()
+        leader = await another_leader(run, stopped)
+        stalled = leader if role == "leader" else run.follower()
+        stalled.process.stall(stall_s)
+        resumes_at = now() + stall_s
+        assert await run.get("client1", "color", "&consistent") == "blue"
+        await run.put("client1", "color", "red")
+        assert now() - resumes_at < 0.5
+
+    run_example(scenario, performance={})
+
+
+@pytest.mark.gate
 def test_wait_does_not_start_again_when_leadership_moves():
     async def scenario(run):
         await run.put("client1", "color", "blue")
