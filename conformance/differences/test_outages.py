@@ -2,12 +2,13 @@
 
 import asyncio
 import os
+from functools import partial
 
 import pytest
 
 from conformance.differences.agents import BINARIES, LATER
 from conformance.differences.outage_machines import RealMachines, SimulatedMachines
-from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, STEADY_SERVER, Scenario, table
+from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, SERVERS, STEADY_SERVER, Scenario, table
 from pyconsul_agent.sim.world import World
 from tests.support.addresses import claimed_net, worker_ip
 from tests.support.processes import OURS
@@ -49,6 +50,24 @@ def test_applications_notice_only_what_is_promised(seed):
         assert_as_promised(event, outcome)
         slowest_s = max(outcome.slowest_request_s, outcome.slowest_change_s)
         assert slowest_s < (ELECTION_S + 1 if event.endswith("pauses") else 1.0), event
+
+
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=5))
+def test_rolling_restarts_are_not_noticed_in_either_datacenter(seed):
+    async def restart(machines, name):
+        await machines.stop(name)
+        await machines.start(name)
+
+    async def whole(machines):
+        scenario = Scenario(machines.site, pause_s=1.0, burst_pause_s=0.05)
+        async with scenario.running((CLIENT, REMOTE_SERVER), idle_s=1):
+            for name in SERVERS * 2:
+                outcome = await scenario.observe(partial(restart, machines, name))
+                assert_as_promised(f"{name} restarts", outcome)
+        await machines.cluster.stop()
+
+    with World(seed) as world:
+        world.run(whole(SimulatedMachines(world)))
 
 
 async def observe(program, subnet, directory):
