@@ -334,7 +334,7 @@ class Dispatcher:
             await self._leader_wait.pause(self._leader_wait.notifier.version)
 
     async def _forward_to_datacenter(self, method: Method[Any, Any], request: Any, body: bytes | None) -> bytes:
-        """Forward a call to another datacenter. If its server is gone or stopping, try each of the others once.
+        """Forward a call to another datacenter. If its server is gone, stopping or starting, try each other one once.
 
         compat: Consul tries one server. There is no pause here, so a datacenter that is down is still reported at once.
         """
@@ -349,7 +349,7 @@ class Dispatcher:
                 return await self._forwarder.to_datacenter(datacenter, method.name, body, timeout_s)
             except RPCError as error:
                 was_interrupted = is_interruption(error) or (timeout_s > 0 and has_code(error, ErrorCode.IO_TIMEOUT))
-                is_safe = isinstance(error, Unsent | ServerStopping) or (was_interrupted and method.is_repeatable)
+                is_safe = isinstance(error, Unsent | NoLeader) or (was_interrupted and method.is_repeatable)
                 failure_count = 1 if retries.note_failure(was_interrupted=was_interrupted) else failure_count + 1
                 has_tried_all = failure_count >= self._forwarder.server_count(datacenter)
                 if not is_safe or has_tried_all or retries.waited_s >= self._leader_wait.timeout_s:

@@ -439,13 +439,25 @@ def test_consistent_read_that_cannot_be_verified_fails():
         ("rpc error making call: No cluster leader: the server is stopping", KVS_APPLY, 3),
         ("rpc error making call: EOF", KVS_GET, 3),
         ("rpc error making call: EOF", KVS_APPLY, 1),
-        ("rpc error making call: No cluster leader", KVS_GET, 1),
+        ("rpc error making call: No cluster leader", KVS_GET, 3),
+        ("rpc error making call: leadership lost while committing log", KVS_APPLY, 1),
     ],
 )
 def test_each_server_of_another_datacenter_is_tried_once_if_that_is_safe(text, method, attempts):
     server = Server(as_leader(), RPCError(text))
     error, elapsed_s = call(server, method, replace(GET if method.is_read else PUT, datacenter="dc2"))
     assert (str(error), elapsed_s, len(server.forwards.sent)) == (text, 0, attempts)
+
+
+def test_datacenter_without_a_leader_is_reported_after_one_hold_timeout():
+    async def hold_and_fail(*_):
+        await asyncio.sleep(7)
+        raise RPCError("rpc error making call: No cluster leader")
+
+    server = Server(as_leader())
+    server.forwards.to_datacenter = hold_and_fail
+    error, elapsed_s = call(server, KVS_GET, replace(GET, datacenter="dc2"))
+    assert (str(error), elapsed_s) == ("rpc error making call: No cluster leader", pytest.approx(7))
 
 
 def test_consistent_read_waits_for_startup_barrier():
