@@ -59,6 +59,31 @@ def test_leader_transfer_neither_fails_nor_duplicates_writes():
     simulate(scenario)
 
 
+@pytest.mark.heavy
+def test_removing_the_leader_fails_no_write_at_other_agents():
+    async def scenario(site):
+        leader, *others = await site.whole()
+        assert site.cluster.leader is leader
+        admin, responses = site.admin, Counter()
+        for node in others:
+            site.world.network.set_link(leader.host, node.host, latency_s=0.01)
+
+        async def write(node):
+            while not removal.done():
+                status, text = await site.said("PUT /v1/session/create", "{}", at=node, token=admin)
+                responses["created" if status == 200 else text] += 1
+
+        async def remove_leader():
+            await asyncio.sleep(0.2)
+            await remove(site, leader.name, at=others[0])
+
+        removal = asyncio.create_task(remove_leader())
+        await asyncio.gather(removal, *map(write, others * 3))
+        assert set(responses) == {"created"}
+
+    simulate(scenario)
+
+
 async def finding_actions(site, node):
     """The actions by kind."""
     return {
