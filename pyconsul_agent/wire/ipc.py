@@ -31,6 +31,7 @@ from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, to_plain, unpack
+from pyconsul_agent.wire.msgpack_scanner import ValueScanner
 
 T = TypeVar("T")
 
@@ -257,25 +258,6 @@ def _check_ranges(body: Any) -> None:
 
 # --- the stream ----------------------------------------------------------------------------------------------------
 
-# head byte -> (bytes of length field, fixed size after the head)
-_LENGTH_PREFIX_BYTES = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
-_CONTAINER_FORMATS = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}
-_SCALAR_SIZES = {
-    0xC0: 0,
-    0xC2: 0,
-    0xC3: 0,
-    0xCA: 4,
-    0xCB: 8,
-    0xCC: 1,
-    0xCD: 2,
-    0xCE: 4,
-    0xCF: 8,
-    0xD0: 1,
-    0xD1: 2,
-    0xD2: 4,
-    0xD3: 8,
-}
-
 
 class MessageSplitter:
     """Splits a byte stream into msgpack values. Call `feed`, then `next_value` until it returns None.
@@ -286,10 +268,7 @@ class MessageSplitter:
     def __init__(self, *, bytes_max: int = MESSAGE_BYTES_MAX, values_max: int = VALUES_MAX) -> None:
         self._buffer = bytearray()
         self._bytes_max = bytes_max
-        self._values_max = values_max
-        self._position = 0
-        self._value_count = 0
-        self._open: list[int] = []
+        self._scanner = ValueScanner(bytes_max, items_max=values_max)
 
     def __len__(self) -> int:
         """Return the number of buffered bytes."""
@@ -301,67 +280,26 @@ class MessageSplitter:
 
     def next_value(self) -> tuple[object] | None:
         """Return the next value in a 1-tuple (it may be nil), or None if more bytes are needed. Raises DecodeError."""
-        if not self._scan_message():
+        end = self._scanner.end(self._buffer)
+        if end is None:
             if len(self._buffer) > self._bytes_max:
-                raise DecodeError(f"a message is longer than {self._bytes_max} bytes")
+                raise DecodeError(f"message exceeds {self._bytes_max} bytes")
             return None
-        data = bytes(self._buffer[: self._position])
-        del self._buffer[: self._position]
-        self._position = self._value_count = 0
-        return (unpack(data),)
+        value = unpack(bytes(self._buffer[:end]))
+        del self._buffer[:end]
+        self._scanner.begin(0)
+        _check_structure(value, depth=0)
+        return (value,)
 
-    def _scan_message(self) -> bool:
-        """Continue scanning. Return True once the end of the message is found."""
-        buffer = self._buffer
-        size = len(self._buffer)
-        while self._position < size:
-            head = buffer[self._position]
-            step = self._measure_value(head, size)
-            if step is None:
-                return False
-            length, child_count = step
-            end = self._position + length
-            if end > self._bytes_max:
-                raise DecodeError(f"a message is longer than {self._bytes_max} bytes")
-            if end > size:
-                return False
-            self._position = end
-            self._count(child_count)
-            if not self._open:
-                return True
-        return False
 
-    def _count(self, child_count: int) -> None:
-        self._value_count += 1
-        if self._open:
-            self._open[-1] -= 1
-        if self._value_count + sum(self._open) + child_count > self._values_max:
-            raise DecodeError(f"a message has more than {self._values_max} values")
-        if child_count:
-            self._open.append(child_count)
-        if len(self._open) > DEPTH_MAX:
-            raise DecodeError(f"a message is nested deeper than {DEPTH_MAX}")
-        while self._open and not self._open[-1]:
-            self._open.pop()
-
-    def _measure_value(self, head: int, size: int) -> tuple[int, int] | None:
-        """Return (size, child count) of the current value, or None if its length has not arrived yet."""
-        if head < 0x80 or head >= 0xE0:
-            return 1, 0
-        if head < 0x90:
-            return 1, 2 * (head & 15)
-        if head < 0xA0:
-            return 1, head & 15
-        if head < 0xC0:
-            return 1 + (head & 31), 0
-        if head in _SCALAR_SIZES:
-            return 1 + _SCALAR_SIZES[head], 0
-        width = _LENGTH_PREFIX_BYTES.get(head) or _CONTAINER_FORMATS.get(head, (0, 0))[0]
-        if not width:
-            raise DecodeError(f"msgpack type {head:#04x} is not allowed in an IPC message")
-        if self._position + 1 + width > size:
-            return None
-        length = int.from_bytes(self._buffer[self._position + 1 : self._position + 1 + width], "big")
-        if head in _LENGTH_PREFIX_BYTES:
-            return 1 + width + length, 0
-        return 1 + width, length * _CONTAINER_FORMATS[head][1]
+def _check_structure(value: object, depth: int) -> None:
+    """Raise DecodeError if a value is nested too deeply or contains an extension type."""
+    if depth > DEPTH_MAX:
+        raise DecodeError(f"message nested deeper than {DEPTH_MAX}")
+    if isinstance(value, msgpack.ExtType | msgpack.Timestamp):
+        raise DecodeError("a msgpack extension type is not allowed in an IPC message")
+    if isinstance(value, dict):
+        value = [*value, *value.values()]
+    if isinstance(value, list):
+        for item in value:
+            _check_structure(item, depth + 1)

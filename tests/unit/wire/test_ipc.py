@@ -64,13 +64,14 @@ def test_fuzzed_stream_raises_only_decode_error(data):
 @pytest.mark.parametrize(
     ("data", "reason"),
     [
-        (bytes.fromhex("c1"), "is not allowed in an IPC message"),
+        (bytes.fromhex("c1"), "not msgpack"),
         (bytes.fromhex("d40102"), "is not allowed in an IPC message"),
         (bytes.fromhex("dd7fffffff"), "more than"),
         (bytes.fromhex("df7fffffff"), "more than"),
-        (bytes.fromhex("c67fffffff"), "longer than"),
+        (bytes.fromhex("c67fffffff"), "exceeds"),
         (b"\x91" * 100, "deeper than"),
-        (b"\xdc\x20\x00" * 3, "more than"),
+        (b"\x91" * (ipc.DEPTH_MAX + 1) + b"\0", "deeper than"),
+        pytest.param(msgpack.packb([[0] * (ipc.VALUES_MAX // 2)] * 2), "more than", id="nested values"),
         (bytes.fromhex("818001"), "malformed"),
     ],
 )
@@ -83,7 +84,7 @@ def test_message_limit_is_1_mib():
     largest = msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 5))
     assert len(largest) == ipc.MESSAGE_BYTES_MAX
     assert split_values(largest, cut=65536) == [b"x" * (ipc.MESSAGE_BYTES_MAX - 5)]
-    with pytest.raises(DecodeError, match="longer than"):
+    with pytest.raises(DecodeError, match="exceeds"):
         split_values(msgpack.packb(b"x" * (ipc.MESSAGE_BYTES_MAX - 4)), cut=65536)
 
 
