@@ -22,16 +22,12 @@ ENTRY_OVERHEAD_BYTES = 1024
 BUDGET_BYTES_PER_RECENT_KEY = 8192
 RECENT_KEYS_MIN = 16
 """Remembering that a key was requested takes about 80 bytes, so this adds a hundredth to the budget."""
-TRIAL_ENTRY_BYTES_MAX = 256 * 1024
-UNIQUE_KEYS_MAX = 256
-"""Preparing an entry takes time. After this many new keys without a repeat, trials pause until the next repeat."""
 
 
 class _Entry(Generic[ValueT]):
-    __slots__ = ("is_on_trial", "is_used", "size", "value")
+    __slots__ = ("is_used", "size", "value")
 
-    def __init__(self, value: ValueT, size: int, is_on_trial: bool) -> None:
-        self.is_on_trial = is_on_trial
+    def __init__(self, value: ValueT, size: int) -> None:
         self.value = value
         self.size = size
         self.is_used = True
@@ -40,22 +36,17 @@ class _Entry(Generic[ValueT]):
 class ReadCache(Generic[KeyT, ValueT]):
     """A least-recently-used cache that is bounded by a shared budget, and that releases idle entries.
 
-    Ask `admits` before adding a key, so that requests that never repeat do not evict those that do. A key that was
-    requested only once is *on trial*. With `has_trials`, small entries of that kind may use free space, up to a
-    sixteenth of the budget.
+    Ask `admits` before adding a key, so that requests that never repeat do not evict those that do.
     With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once.
     """
 
-    def __init__(self, budget: CacheBudget, *, has_trials: bool = False, may_restart: bool = False) -> None:
+    def __init__(self, budget: CacheBudget, *, may_restart: bool = False) -> None:
         self._budget = budget
-        self._trial_bytes_left = budget.bytes_max // 16 if has_trials else 0
         self._recent_keys_max = max(budget.bytes_max // BUDGET_BYTES_PER_RECENT_KEY, RECENT_KEYS_MIN)
         self._may_restart = may_restart
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
-        self._is_repeated_by_hash: dict[int, bool] = {}
-        """Whether each recent key was repeated, by its hash."""
+        self._recent_hashes: set[int] = set()
         self._last_new_hash: int | None = None
-        self._new_keys_since_repeat = 0
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
         budget.register(self)
@@ -68,52 +59,30 @@ class ReadCache(Generic[KeyT, ValueT]):
         entry = self._entries.get(key)
         if entry is None:
             return None
-        if entry.is_on_trial:
-            entry.is_on_trial = False
-            self._new_keys_since_repeat = 0
-            self._trial_bytes_left += entry.size
         entry.is_used = True
         self._entries.move_to_end(key)
         return entry.value
 
-    def is_repeated(self, key: KeyT) -> bool:
+    def admits(self, key: KeyT) -> bool:
         """Record a request for a missing key, and return whether it was requested before."""
         fingerprint = hash(key)
-        repeats_by_hash = self._is_repeated_by_hash
         last_new_hash, self._last_new_hash = self._last_new_hash, None
-        if fingerprint not in repeats_by_hash:
-            if len(repeats_by_hash) >= self._recent_keys_max:
-                repeats_by_hash.clear()
-            repeats_by_hash[fingerprint] = False
-            self._last_new_hash = fingerprint
-            self._new_keys_since_repeat += 1
-        elif not (self._may_restart and fingerprint == last_new_hash):
-            repeats_by_hash[fingerprint] = True
-            self._new_keys_since_repeat = 0
-        return repeats_by_hash[fingerprint]
-
-    def admits(self, key: KeyT) -> bool:
-        """Record a request for a missing key, and return whether it is worth preparing an entry for it."""
-        if self.is_repeated(key):
-            return True
-        if self._new_keys_since_repeat > UNIQUE_KEYS_MAX:
-            return False
-        return min(self._trial_bytes_left, self._budget.free_bytes) >= TRIAL_ENTRY_BYTES_MAX
+        if fingerprint in self._recent_hashes:
+            return not (self._may_restart and fingerprint == last_new_hash)
+        if len(self._recent_hashes) >= self._recent_keys_max:
+            self._recent_hashes.clear()
+        self._recent_hashes.add(fingerprint)
+        self._last_new_hash = fingerprint
+        return False
 
     def put(self, key: KeyT, value: ValueT, size: int) -> None:
         """Add or replace an entry of about `size` bytes. One that would displace most other entries is not kept."""
         if key in self._entries:
-            is_on_trial = self._remove(key).is_on_trial
-        else:
-            is_on_trial = self._is_repeated_by_hash.get(hash(key)) is False
+            self._remove(key)
         size += ENTRY_OVERHEAD_BYTES
         if size > self._budget.bytes_max // 2:
             return
-        if is_on_trial:
-            if size > min(TRIAL_ENTRY_BYTES_MAX, self._trial_bytes_left, self._budget.free_bytes):
-                return
-            self._trial_bytes_left -= size
-        self._entries[key] = _Entry(value, size, is_on_trial)
+        self._entries[key] = _Entry(value, size)
         self.size += size
         self._budget.trim()
         if self._timer is None:
@@ -131,12 +100,8 @@ class ReadCache(Generic[KeyT, ValueT]):
             self._timer.cancel()
             self._timer = None
 
-    def _remove(self, key: KeyT) -> _Entry[ValueT]:
-        entry = self._entries.pop(key)
-        self.size -= entry.size
-        if entry.is_on_trial:
-            self._trial_bytes_left += entry.size
-        return entry
+    def _remove(self, key: KeyT) -> None:
+        self.size -= self._entries.pop(key).size
 
     def _expire_idle(self) -> None:
         while self._entries and not next(iter(self._entries.values())).is_used:

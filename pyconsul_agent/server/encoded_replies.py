@@ -41,7 +41,7 @@ class EncodedReplies:
 
     def __init__(self, budget: CacheBudget) -> None:
         self._budget = budget
-        self._templates = ReadCache[Hashable, _Template](budget, has_trials=True, may_restart=True)
+        self._templates = ReadCache[Hashable, _Template](budget, may_restart=True)
         self._packer = Packer(use_bin_type=False)
 
     def encode(self, method: Method[Any, Any], request: Any, reply: Any) -> Steps[bytes]:
@@ -50,11 +50,8 @@ class EncodedReplies:
         # takes its free-form values from other rows.
         key = None if getattr(request, "merge_central_config", False) else query_key(method, request)
         template = None if key is None else self._templates.get(key)
-        if template is None:
-            is_large = count_rows(reply) > LARGE_ROW_COUNT
-            should_cache = self._templates.is_repeated if is_large else self._templates.admits
-            if key is None or not should_cache(key):
-                return (yield from encode_in_steps(reply, reserve))
+        if template is None and (key is None or not self._templates.admits(key)):
+            return (yield from encode_in_steps(reply, reserve))
         content = replace(reply, index=0, last_contact=0)
         if template is None or template.content != content:
             template = yield from self._build(content, {} if template is None else template.lists)

@@ -52,7 +52,7 @@ class QueryCache:
     def __init__(self, store: Store, budget: CacheBudget, *, is_enabled: bool = True) -> None:
         self._store = store
         self._is_enabled = is_enabled
-        self._results = ReadCache[Hashable, _CachedResult](budget, has_trials=True, may_restart=True)
+        self._results = ReadCache[Hashable, _CachedResult](budget, may_restart=True)
         """Shared results by `query_key`, and the others by that key and the caller's permissions."""
 
     def wrap(

@@ -70,7 +70,7 @@ class ConstantRandom(random.Random):
 @contextmanager
 def without_caches(node):
     """Bypass the caches of all agents, without changing their contents."""
-    stubs = [(ReadCache, name, None) for name in ("get", "put", "admits", "is_repeated")]
+    stubs = [(ReadCache, name, None) for name in ("get", "put", "admits")]
     stubs += [(Shortcuts, "try_handle", forwarded.DECLINED), (DNSShortcuts, "try_handle", False)]
     with ExitStack() as patches:
         for owner, name, result in stubs:
@@ -319,9 +319,7 @@ def test_large_gzip_response_is_not_rendered_twice(place, monkeypatch):
 
 
 @pytest.mark.gate
-def test_only_repeated_requests_are_cached_without_trial_budget(monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.env.read_cache.TRIAL_ENTRY_BYTES_MAX", 2**40)
-
+def test_only_repeated_requests_are_cached():
     async def scenario(site):
         line, server = await site.line(site.follower), site.leader.server
         await line.warm("/v1/kv/a")

@@ -2,10 +2,8 @@
 
 import asyncio
 
-import pytest
-
-from pyconsul_agent.env.cache_budget import MIB, CacheBudget
-from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, UNIQUE_KEYS_MAX, ReadCache
+from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, ReadCache
 from pyconsul_agent.sim.world import World
 
 
@@ -37,29 +35,6 @@ def test_only_recently_repeated_keys_are_admitted():
 def test_restarted_request_does_not_count_toward_cache_admission():
     cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES), may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
-
-
-async def test_unique_keys_use_only_the_trial_budget_and_evict_nothing():
-    cache = ReadCache(CacheBudget(16 * MIB), has_trials=True)
-    cache.put("useful", "useful", MIB)
-    for number in range(100):
-        if cache.admits(number):
-            cache.put(number, "unique", MIB // 8)
-    assert cache.get("useful") and MIB * 1.5 < cache.size <= 2 * MIB
-    assert not cache.admits("new")
-    assert cache.get(0) and cache.admits("newer")
-    cache.clear()
-
-
-@pytest.mark.parametrize("repeated_key", [0, UNIQUE_KEYS_MAX], ids=["on-trial", "not-admitted"])
-async def test_trial_admission_pauses_after_many_unique_keys_until_one_repeats(repeated_key):
-    cache = ReadCache(CacheBudget(16 * MIB), has_trials=True)
-    assert all(cache.admits(number) for number in range(UNIQUE_KEYS_MAX))
-    cache.put(0, "value", 0)
-    assert not cache.admits(UNIQUE_KEYS_MAX)
-    assert cache.get(repeated_key) or cache.admits(repeated_key)
-    assert cache.admits("new")
-    cache.clear()
 
 
 def test_idle_entries_expire():

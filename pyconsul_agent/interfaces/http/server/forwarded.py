@@ -137,7 +137,7 @@ class ForwardedReads:
         self._cache = cache
         self._date_header = date_header
         self._clients = BoundedCache[bytes, _HeaderBlock](HEADER_BLOCKS_MAX)
-        self._queries = ReadCache[Hashable, _CachedQuery](pipeline.memory.caches, has_trials=True)
+        self._queries = ReadCache[Hashable, _CachedQuery](pipeline.memory.caches)
 
     def clear(self) -> None:
         """Release all cached responses."""
