@@ -205,7 +205,6 @@ MUTANTS = (
     Mutant("barrier_not_asked_after_the_answer", "server/consistency.py", "return self.ready() and self.leadership.lease_valid", "return self.leadership.lease_valid", "server"),
     Mutant("own_reads_not_proven", "server/dispatch.py", "                if not self._consistency.is_current():\n                    await self._consistency.confirm()\n", "", "server"),
     Mutant("reply_kept_across_a_restore", "state/read_log.py", "self._is_outdated or store.generation != self._store_generation", "self._is_outdated", "query cache"),
-    Mutant("row_kept_across_a_restore", "interfaces/http/server/key_reads.py", "if entry_or_index is not read.shown:", "if read.shown is None or entry_or_index.modify_index > read.shown.modify_index:", "reads"),
     Mutant("shared_call_left_too_early", "runtime/rpc/session.py", "(call := unsent.get((name, body))) is not None:", "(call := unsent.get((name, body)) or next((sent for sent in self._deadlines if sent.name == name == 'KVS.Get'), None)) is not None:", "reads"),
     Mutant("late_watcher_given_an_old_reply", "runtime/rpc/shared_waits.py", "outcome = await self._call(method, _non_blocking(request))", "outcome = reply", "waits"),
     Mutant("row_answered_after_the_lease", "server/dispatch.py", "return self._consistency.is_current() and", "return self._leadership.is_leader and", "reads"),

@@ -60,7 +60,7 @@ IN_CI = (
     "two_votes_in_a_term",
     "lost_write_acknowledged",
     "plain_write_frees_a_lock",
-    "row_kept_across_a_restore",
+    "reply_kept_across_a_restore",
     "term_not_persisted",
 )
 """Their suites are quick."""

@@ -39,8 +39,7 @@ from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.read_shortcuts import decode_key_reply, encode_key_call, split_key_call
 
 KV_ROUTE = "/v1/kv/"
-ENTRIES_MAX = 512
-"""The limit on recent requests."""
+DECLINED_REQUESTS_MAX = 512
 BODY_BYTES_MAX = 8 * 1024
 """The largest response body that this fast path handles. Longer responses are left to `forwarded`."""
 
@@ -73,19 +72,6 @@ class _RequestShape(Record):
     body_bytes_max: int
 
 
-class _KeyRead:
-    """A recent request. `body` is the rendering of the row `shown`, and `decoded` is the decoded `reply`."""
-
-    __slots__ = ("body", "decoded", "form", "key", "reply", "shown")
-
-    def __init__(self, shape: _RequestShape, key: bytes) -> None:
-        self.form = shape
-        self.key = key
-        self.shown: DirEntry | None = None
-        self.body = self.reply = b""
-        self.decoded: tuple[DirEntry | int, int] | None = None
-
-
 class KeyReads:
     """Serves one HTTP server's reads of single keys without running their handler."""
 
@@ -105,112 +91,84 @@ class KeyReads:
         self._date_header = date_header
         self._response_batch = response_batch
         self._reload_count = pipeline.reloads
-        # In both caches, DECLINED marks what this shortcut cannot handle.
         self._request_shapes = BoundedCache[bytes, _RequestShape | Outcome](HEADER_BLOCKS_MAX)
-        self._recent_requests: dict[bytes, _KeyRead | Outcome] = {}
-        """The recently seen requests, keyed by their bytes.
+        """The templates by parameters and headers. DECLINED marks those that this shortcut cannot handle."""
+        self._declined_requests = BoundedCache[bytes, None](DECLINED_REQUESTS_MAX)
+        """The requests whose value was too long. `forwarded` handles their repeats, and caches the responses."""
 
-        This is a plain dict because every read of a new key writes to it, and clearing a full dict is four times
-        cheaper than using a `BoundedCache`.
-        """
-
-    def try_handle(self, data: bytes, on_done: DoneCallback) -> bytes | Outcome:
-        """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
+    def try_handle(self, data: bytes, on_done: DoneCallback) -> Outcome:
+        """Return PENDING if `on_done` will receive the response to this request later, and DECLINED otherwise."""
         pipeline = self._pipeline
         fast_reads = self._reads
         if self._reload_count != pipeline.reloads:
             self._reload_count = pipeline.reloads
             self._request_shapes.clear()
-            self._recent_requests.clear()
-        recent_read = self._recent_requests.get(data)
-        read = self._parse(data) if recent_read is None else recent_read
-        if not isinstance(read, _KeyRead):
+            self._declined_requests.clear()
+        line = _KEY_REQUEST_LINE.match(data) if len(data) <= self._cache.bytes_max else None
+        if line is None or data in self._declined_requests:
             return DECLINED
-        shape = read.form
-        read_result = None if shape.consistent else fast_reads.key(read.key, shape.secret, shape.stale)
+        key, head_after_key = line[1], data[line.end() :]
+        shape = self._request_shapes.get(head_after_key) or self._cache_shape(data, head_after_key)
+        if not isinstance(shape, _RequestShape):
+            return DECLINED
+        read_result = None if shape.consistent else fast_reads.key(key, shape.secret, shape.stale)
         if read_result is None:
             if not fast_reads.forwards(shape.stale):
                 return DECLINED
-            call = encode_key_call(shape.before_key, read.key, shape.after_key)
+            call = encode_key_call(shape.before_key, key, shape.after_key)
             fast_reads.forward(
-                KVS_GET.name, call, shape.stale, partial(self._on_rpc_reply, data, read, pipeline.now(), on_done)
+                KVS_GET.name, call, shape.stale, partial(self._on_rpc_reply, data, shape, key, pipeline.now(), on_done)
             )
             return PENDING
-        response = self._render_response(data, read, read_result, fast_reads.last_contact() if shape.stale else 0)
+        response = self._render_response(data, shape, key, read_result, fast_reads.last_contact() if shape.stale else 0)
         if response is None:
             return DECLINED
         pipeline.cache_hits[KV_ROUTE] = pipeline.cache_hits.get(KV_ROUTE, 0) + 1
-        if recent_read is None or shape.closes:
-            self._response_batch.add(on_done, response)
-            return PENDING
-        return response
+        self._response_batch.add(on_done, response)
+        return PENDING
 
     def _render_response(
-        self, data: bytes, read: _KeyRead, entry_or_index: DirEntry | int, last_contact: int
+        self, data: bytes, shape: _RequestShape, key: bytes, entry_or_index: DirEntry | int, last_contact: int
     ) -> bytes | None:
         """Render the response for a row, or for the index of a missing key. Returns None if the value is too long."""
-        shape = read.form
         contact_ms = last_contact and milliseconds(last_contact)
         if isinstance(entry_or_index, int):
             response = shape.absent % (entry_or_index, contact_ms, self._date_header(), 0, b"")
         else:
-            # Compare by identity, not by index. After a restore, the key may have a lower or even the same index with
-            # another value.
-            if entry_or_index is not read.shown:
-                body = entry_or_index.value or b"" if shape.raw else _json(entry_or_index)
-                if len(body) > shape.body_bytes_max or entry_or_index.key != read.key:
-                    self._remember_request(data, DECLINED)
-                    return None
-                read.shown = entry_or_index
-                read.body = body
-            response = shape.found % (
-                entry_or_index.modify_index or 1,
-                contact_ms,
-                self._date_header(),
-                len(read.body),
-                read.body,
-            )
+            body = entry_or_index.value or b"" if shape.raw else _json(entry_or_index)
+            if len(body) > shape.body_bytes_max or entry_or_index.key != key:
+                self._declined_requests.put(data, None)
+                return None
+            index = entry_or_index.modify_index or 1
+            response = shape.found % (index, contact_ms, self._date_header(), len(body), body)
         return LastResponse(response) if shape.closes else response
 
     def _on_rpc_reply(
-        self, data: bytes, read: _KeyRead, started_at: float, on_done: DoneCallback, outcome: bytes | RPCError | None
+        self,
+        data: bytes,
+        shape: _RequestShape,
+        key: bytes,
+        started_at: float,
+        on_done: DoneCallback,
+        outcome: bytes | RPCError | None,
     ) -> None:
-        if isinstance(outcome, bytes):
-            if outcome != read.reply:
-                read.reply, read.decoded = outcome, decode_key_reply(outcome)
-            if read.decoded is not None and (response := self._render_response(data, read, *read.decoded)) is not None:
-                self._pipeline.measure(KV_ROUTE, 404 if isinstance(read.decoded[0], int) else 200, started_at)
-                on_done(response)
-                return
-            read.reply, read.decoded = b"", None  # release the reply, which may be large
+        reply = decode_key_reply(outcome) if isinstance(outcome, bytes) else None
+        if reply is not None and (response := self._render_response(data, shape, key, *reply)) is not None:
+            self._pipeline.measure(KV_ROUTE, 404 if isinstance(reply[0], int) else 200, started_at)
+            on_done(response)
+            return
         target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "GET")
-        head = Head.for_get(target, read.form.sample.headers)
-        head.keep_alive = not read.form.closes
+        head = Head.for_get(target, shape.sample.headers)
+        head.keep_alive = not shape.closes
         self._forwarded_reads.respond(head, started_at, on_done, outcome)
 
     # --- requests and their forms ---------------------------------------------------------------------------------
 
-    def _parse(self, data: bytes) -> _KeyRead | Outcome:
-        if len(data) > self._cache.bytes_max:
+    def _cache_shape(self, data: bytes, head_after_key: bytes) -> _RequestShape | Outcome:
+        parsed_request = self._cache.parse(data)
+        if parsed_request is None or not self._cache.seen_before(head_after_key):
             return DECLINED
-        key = _KEY_REQUEST_LINE.match(data)
-        if key is None:
-            return DECLINED
-        head_after_key = data[key.end() :]
-        shape = self._request_shapes.get(head_after_key)
-        if shape is None:
-            parsed_request = self._cache.parse(data)
-            if parsed_request is None or not self._cache.seen_before(head_after_key):
-                return DECLINED
-            shape = self._request_shapes.put(head_after_key, self._build_shape(*parsed_request) or DECLINED)
-        read = _KeyRead(shape, key[1]) if isinstance(shape, _RequestShape) else DECLINED
-        self._remember_request(data, read)
-        return read
-
-    def _remember_request(self, data: bytes, read: _KeyRead | Outcome) -> None:
-        if len(self._recent_requests) >= ENTRIES_MAX:
-            self._recent_requests.clear()
-        self._recent_requests[data] = read
+        return self._request_shapes.put(head_after_key, self._build_shape(*parsed_request) or DECLINED)
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         target = head.target = self._pipeline.locate(raw_target, "GET")

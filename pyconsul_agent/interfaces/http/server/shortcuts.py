@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
 from pyconsul_agent.interfaces.http.server.forwarded import (
-    DECLINED,
+    PENDING,
     DoneCallback,
     ForwardedReads,
     HandlerFactory,
@@ -54,8 +54,8 @@ class Shortcuts:
         """Return the response to a request, PENDING if `on_done` will receive it later, or DECLINED."""
         if not data.startswith(b"GET"):
             return self._key_writes.try_handle(data, on_done)
-        if data.startswith(b"GET /v1/kv/") and (response := self._key_reads.try_handle(data, on_done)) is not DECLINED:
-            return response
+        if data.startswith(b"GET /v1/kv/") and self._key_reads.try_handle(data, on_done) is PENDING:
+            return PENDING
         return self._forwarded_reads.try_handle(data, on_done)
 
     def clear(self) -> None:
