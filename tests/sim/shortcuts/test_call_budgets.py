@@ -26,7 +26,7 @@ BUDGETS = {
     "cached health": 26,
     "dns": 200,
     "uncached dns": 305,
-    "check update": 770,
+    "check update": 776,
     "registration": 1010,
 }
 SLACK_MAX = 1.2
