@@ -19,24 +19,17 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
-from pyconsul_agent.ops.cluster.backup.backups import Backups
-from pyconsul_agent.ops.cluster.backup.factory import make_backups
 from pyconsul_agent.ops.cluster.enrollment.machine.final_stop import STOPPED_FILE, with_stop_recording
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore, load_machine_key
 from pyconsul_agent.ops.cluster.enrollment.machine.peers import PeerAuthorizer
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Renewal
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
-from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
 from pyconsul_agent.ops.cluster.recovery.earlier_cluster import yield_to_older_cluster
 from pyconsul_agent.ops.cluster.recovery.leader_polls import LeaderPolls
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
-from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
-from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
 from pyconsul_agent.ops.cluster.recovery.surviving_node import SurvivingNode
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
-from pyconsul_agent.server.core import Core
-from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
 from pyconsul_agent.structs.recovery import RecoveryRequest, ServerReport
@@ -45,6 +38,12 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
+    from pyconsul_agent.ops.cluster.backup.backups import Backups
+    from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
+    from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
+    from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
+    from pyconsul_agent.server.core import Core
+    from pyconsul_agent.server.protocols import RemoteCaller
 
 CA_COPY_RETRY_S = 5.0
 STORED_POLL_S = 0.5
@@ -108,7 +107,11 @@ class Enrollment:
         return self._identity_store.trust.restored
 
     def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
-        """Create the server's side of enrollment."""
+        """Create the server's side of enrollment, which clients do not import."""
+        from pyconsul_agent.ops.cluster.backup.factory import make_backups
+        from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
+        from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
+
         self._backups = make_backups(self._options, core, self._identity_store)
         self._service = EnrollmentService(
             core,
@@ -192,6 +195,8 @@ class Enrollment:
             tasks.start(renewal.follow(), "enrollment")
             tasks.start(self._complete_promotion(on_fatal_error), "interrupted promotion")
         else:
+            from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
+
             self._restore_rejoin = RestoreRejoin(
                 options, env, log, identity_store, prober, lan, record, fatal=on_fatal_error
             )

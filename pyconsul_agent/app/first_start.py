@@ -6,6 +6,7 @@ import itertools
 from collections.abc import Callable
 from contextlib import aclosing
 from functools import partial
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.persist import lock_data_dir
 from pyconsul_agent.app.joins import ResolveAddresses, cloud_resolver
@@ -32,13 +33,15 @@ from pyconsul_agent.ops.cluster.enrollment.machine.init_secret import (
 )
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Seeds
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
-from pyconsul_agent.ops.cluster.recovery import recovered_start, restore
+from pyconsul_agent.ops.cluster.recovery.data_dir import NEXT_IDENTITY_FILE, clear_unfinished, set_aside
 from pyconsul_agent.ops.cluster.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import NODE_NAME_PATTERN, SERVER, GrantRequest, Identity
 from pyconsul_agent.wire.cloud_join import is_cloud_join
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
+
+if TYPE_CHECKING:
+    from pyconsul_agent.runtime.raft.storage import RaftStorage
 
 
 async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]) -> None:
@@ -62,12 +65,14 @@ async def enroll(options: Options, env: Env, log: Log, storage: Callable[[Option
     unlock = lock_data_dir(env.files, options.data_dir)
     try:
         key = load_machine_key(env.files, options.data_dir, make=True)
-        restore.clear_unfinished(env.files, options.data_dir)
+        clear_unfinished(env.files, options.data_dir)
         prober = _make_server_prober(options, env, log, key)
         if token is not None:
             identity = await _join_cluster(options, env, log, key, token)
         elif options.enrolled.restore:
-            identity = await restore.restore_from_archive(
+            from pyconsul_agent.ops.cluster.recovery.restore import restore_from_archive
+
+            identity = await restore_from_archive(
                 options,
                 options.enrolled,
                 env,
@@ -108,12 +113,21 @@ async def _start_enrolled(options: Options, env: Env, log: Log, storage: Callabl
         _report_unused_token(options, env, log)
     if options.enrolled is not None and options.enrolled.is_trial:
         log.warn(TRIAL_NOTICE)
-    elif env.files.exists(f"{options.data_dir}/{restore.NEXT_IDENTITY_FILE}"):
+    elif env.files.exists(f"{options.data_dir}/{NEXT_IDENTITY_FILE}"):
         _reset_for_restored_cluster(options.data_dir, env, log)
     elif reenrollment.is_due(options, env.files):
         seeds = configured_seeds(options, env, cloud_resolver(options, env, log))
         await reenrollment.reenroll(options, env, log, seeds, partial(create_enrollment_client, options, env))
-    elif options.server and recovered_start.is_requested(env.files, options.data_dir):
+    elif options.server:
+        await _recover_if_requested(options, env, log, storage)
+
+
+async def _recover_if_requested(
+    options: Options, env: Env, log: Log, storage: Callable[[Options], RaftStorage]
+) -> None:
+    from pyconsul_agent.ops.cluster.recovery import recovered_start
+
+    if recovered_start.is_requested(env.files, options.data_dir):
         key = load_machine_key(env.files, options.data_dir, make=False)
         await recovered_start.prepare(
             options, env, log, key, _make_server_prober(options, env, log, key), storage(options)
@@ -171,7 +185,7 @@ def _make_server_prober(options: Options, env: Env, log: Log, key: issuing.Key) 
 def _reset_for_restored_cluster(data_dir: str, env: Env, log: Log) -> None:
     unlock = lock_data_dir(env.files, data_dir)
     try:
-        directory = restore.set_aside(env.files, data_dir)
+        directory = set_aside(env.files, data_dir)
     except OSError as error:
         raise ConfigError(
             f"cannot join the restored cluster: {format_os_error(error)}; fix this and restart the agent"

@@ -1,6 +1,6 @@
-"""Prepares data directories for `-init -restore`, on the new first server and on surviving servers.
+"""Prepares the new first server's data directory for `-init -restore`.
 
-Both happen before the agent is created (docs/internals/decisions/0019-backups.md).
+This happens before the agent is created (docs/internals/decisions/0019-backups.md).
 """
 
 from __future__ import annotations
@@ -9,16 +9,15 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from pyconsul_agent.agent.persist import node_id
-from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
-from pyconsul_agent.config.options import IDENTITY_FILE, PRE_RESTORE_DIR_PREFIX, Enrolled, Options
+from pyconsul_agent.config.enrolled import RESTORE_FILE
+from pyconsul_agent.config.options import Enrolled, Options
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, DecodeError, StorageError, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import ca_fingerprints
-from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import KEY_FILE
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
 from pyconsul_agent.ops.cluster.recovery import rules
 from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedCluster
@@ -30,8 +29,6 @@ from pyconsul_agent.wire.backup import KEY_FILE_BYTES_MAX, decode_keys
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gotime import format_time
 
-NEXT_IDENTITY_FILE = "enrollment.next"
-"""The file that contains the identity for a surviving server's next start."""
 AWAIT_MACHINES_S = 7 * 86400
 CLOCK_TOLERANCE_MS = 60_000
 SETTLE_S = 3.0
@@ -213,35 +210,3 @@ async def _probe_survivors(saved_cluster: SavedCluster, prober: ServerProber) ->
             )
     unreachable_flags = [False for voter in voters if voter in count.unreachable]
     return list(survivors), not rules.have_quorum(len(voters), lacks_log_flags + unreachable_flags)
-
-
-def clear_unfinished(files: Files, data_dir: str) -> None:
-    """Remove the leftovers of an unfinished restore. Raises OSError."""
-    if files.exists(f"{data_dir}/{RESTORE_FILE}"):
-        if files.exists(f"{data_dir}/raft"):
-            files.remove_tree(f"{data_dir}/raft")
-        if files.exists(f"{data_dir}/node-id"):
-            files.remove(f"{data_dir}/node-id")
-        files.sync_dir(data_dir)
-        files.remove(f"{data_dir}/{RESTORE_FILE}")
-
-
-def set_aside(files: Files, data_dir: str) -> str:
-    """Reset a surviving server to the identity in NEXT_IDENTITY_FILE. Return its old data directory. Raises OSError."""
-    identity = stored_identity(files, data_dir) or Identity()
-    directory = f"{data_dir}/{PRE_RESTORE_DIR_PREFIX}{identity.grant.trust.generation}"
-    files.make_dirs(directory)
-    for name in (IDENTITY_FILE, KEY_FILE, "node-id"):
-        if files.exists(f"{data_dir}/{name}"):
-            files.write_atomic(f"{directory}/{name}", files.read(f"{data_dir}/{name}"))
-    files.sync_dir(data_dir)
-    if files.exists(f"{data_dir}/raft"):
-        files.rename(f"{data_dir}/raft", f"{directory}/raft")
-    # This server was itself restored, and must stop contacting other machines.
-    if files.exists(f"{data_dir}/{RESTORE_FILE}"):
-        files.remove(f"{data_dir}/{RESTORE_FILE}")
-    files.sync_dir(directory)
-    files.sync_dir(data_dir)
-    files.rename(f"{data_dir}/{NEXT_IDENTITY_FILE}", f"{data_dir}/{IDENTITY_FILE}")
-    files.sync_dir(data_dir)
-    return directory

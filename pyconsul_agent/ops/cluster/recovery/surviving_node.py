@@ -22,8 +22,8 @@ from pyconsul_agent.ops.cluster.enrollment.machine.peers import accepts_server
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import SERVERS_KEPT_MAX, member_generation
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber, parse_address
 from pyconsul_agent.ops.cluster.recovery import rules
+from pyconsul_agent.ops.cluster.recovery.data_dir import NEXT_IDENTITY_FILE
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
-from pyconsul_agent.ops.cluster.recovery.restore import NEXT_IDENTITY_FILE
 from pyconsul_agent.ops.cluster.recovery.rules import Evidence, Verdict
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
