@@ -1,7 +1,10 @@
-"""Imports the remaining modules soon after startup, so that a running agent does not depend on its files on disk.
+"""Loads the remaining modules soon after startup, so that a running agent does not depend on its files on disk.
 
 Startup imports only what it needs. But `pip install` or a package manager may replace the files at any time, and a
 feature first used after that would find them missing or load code from a different release.
+
+A server imports every module, so that no first use delays Raft. A client only stores the package's remaining modules,
+which takes much less memory. They include the server's, because an enrolled client can be promoted while it runs.
 """
 
 from __future__ import annotations
@@ -9,11 +12,13 @@ from __future__ import annotations
 import gc
 import importlib
 from collections.abc import Iterator
+from functools import cache
 from importlib.util import find_spec
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.stored_modules import store_module
 from pyconsul_agent.env.timeouts import sleep
 
 PRELOAD_ENV_VAR = "PYCONSUL_PRELOAD"
@@ -40,32 +45,6 @@ NON_AGENT_MODULES = (
     "xds.bootstrap",
     "xds.stat_tags",
 )
-PLAIN_CLIENT_EXCLUSIONS = (
-    "acl.filters",
-    "acl.logins",
-    "acl.methods",
-    "acl.visible",
-    "app.enrollment",
-    "app.first_start",
-    "fsm",
-    "ops.cluster",
-    "ops.monitoring.findings.observations",
-    "ops.monitoring.notifications",
-    "ops.monitoring.problems",
-    "raft",
-    "runtime.raft",
-    "runtime.rpc.accept",
-    "runtime.rpc.requests",
-    "runtime.rpc.served_streams",
-    "runtime.rpc.server",
-    "server",
-    "state",
-    "wire.backup",
-    "wire.raft",
-    "wire.snapshot",
-    "wire.snapshot_records",
-)
-"""The modules that only servers and enrolled clients load. The latter share code with servers, and can become one."""
 PRELOADED_LIBRARIES = (
     "_strptime",
     "cProfile",
@@ -74,19 +53,25 @@ PRELOADED_LIBRARIES = (
     "cryptography.hazmat.primitives.ciphers.aead",
     "cryptography.hazmat.primitives.hpke",
     "cryptography.hazmat.primitives.kdf.hkdf",
+    "cryptography.hazmat.primitives.serialization",
+    "cryptography.x509",
     "ctypes",
     "decimal",
+    "difflib",
     "encodings.idna",
     "encodings.utf_16",
     "encodings.utf_16_be",
     "encodings.utf_16_le",
     "encodings.utf_8_sig",
+    "h2.connection",
     "html",
     "mimetypes",
     "pstats",
+    "shlex",
+    "sqlite3",
     "unicodedata",
 )
-"""The external modules that our code or its libraries import lazily."""
+"""The external modules that stored modules import, or that our code or its libraries import lazily."""
 OPTIONAL_LIBRARIES = ("pwd", "re2")
 """Lazily imported modules that some platforms lack."""
 
@@ -98,7 +83,11 @@ async def preload(options: Options, log: Log) -> None:
         for name in package_files.agent_package_files():
             package_files.read_text(name)
             await sleep(0)
-        for name in needed_modules(options):
+        load_module = importlib.import_module if options.server else store_module
+        for name in agent_modules():
+            load_module(name)
+            await sleep(0)
+        for name in needed_libraries(options):
             importlib.import_module(name)
             await sleep(0)
     except Exception as error:  # top-level handler for this task
@@ -110,15 +99,21 @@ async def preload(options: Options, log: Log) -> None:
         log.debug("Finished preloading all modules")
 
 
-def needed_modules(options: Options) -> Iterator[str]:
-    """Yield the names of the modules that an agent with these options can import."""
+@cache
+def agent_modules() -> tuple[str, ...]:
+    """Return the names of the package's modules that an agent can import.
+
+    They are listed once, because an agent that restarts in this process may find another release on disk.
+    """
     skipped_modules = {
         *NON_AGENT_MODULES,
         *(package_files.module_name(name).removeprefix(f"{ROOT_PACKAGE}.") for name in package_files.PROGRAMS),
     }
-    if not options.server and options.enrolled is None:
-        skipped_modules.update(PLAIN_CLIENT_EXCLUSIONS)
-    yield from _walk_submodules(ROOT_PACKAGE, skipped_modules)
+    return tuple(_walk_submodules(ROOT_PACKAGE, skipped_modules))
+
+
+def needed_libraries(options: Options) -> Iterator[str]:
+    """Yield the names of the external modules that an agent with these options may need after startup."""
     yield from PRELOADED_LIBRARIES
     yield from (name for name in OPTIONAL_LIBRARIES if find_spec(name) is not None)
     uses_kubernetes = any("k8s" in text for text in (*options.retry_join, *options.retry_join_wan))

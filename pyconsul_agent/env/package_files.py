@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import zlib
 from functools import cache
 from pathlib import Path
 
@@ -20,10 +21,14 @@ exec({source!r}, vars(sys.modules[{name!r}]))
 """
 
 
-@cache
 def read_text(name: str) -> str:
     """Return the content of a file, by its path in the package. The path must be a constant. Raises OSError."""
-    return (PACKAGE_DIR / name).read_text("utf-8")
+    return zlib.decompress(_read_compressed(name)).decode()
+
+
+@cache
+def _read_compressed(name: str) -> bytes:
+    return zlib.compress((PACKAGE_DIR / name).read_text("utf-8").encode())
 
 
 def program_command(program: str, *imported_files: str) -> list[str]:

@@ -8,6 +8,8 @@ import sys
 
 import pytest
 
+from pyconsul_agent.app.preload import agent_modules
+from pyconsul_agent.cli.main import main
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.processes import ROOT
@@ -48,6 +50,17 @@ for name, module in list(sys.modules.items()):
                 print(*(alias.name for alias in node.names if alias.name not in sys.modules))
 """
 """Prints what a function of a loaded module imports, and `preload` does not."""
+WITHOUT_FILES_SCRIPT = """
+import importlib.machinery
+sys.meta_path.remove(importlib.machinery.PathFinder)
+for name in preload.agent_modules():
+    importlib.import_module(name)
+print(*sys.modules)
+"""
+UNUSED_BY_CLIENTS = {
+    f"pyconsul_agent.{name}"
+    for name in ("fsm.machine", "raft.core", "runtime.raft.storage", "state.store", "xds.listeners")
+}
 CHECKS = [
     {"HTTP": "https://localhost:1/"},
     {"TCP": "localhost:1"},
@@ -72,21 +85,21 @@ def test_function_level_imports_are_preloaded():
 
 
 @pytest.mark.gate
-def test_a_plain_client_leaves_out_only_what_servers_and_enrolled_agents_import():
-    for_others = ("server.", "runtime.raft.", "ops.cluster.", "ops.monitoring.", "app.enrollment", "app.first_start")
-    unreached = {name.removeprefix("pyconsul_agent.") for name in run_after_preload("client", UNREACHED_SCRIPT)}
-    assert {name for name in unreached if not name.startswith(for_others)} == {"uvloop", "yaml"}
+def test_a_client_can_import_all_that_a_server_does_without_finding_any_file():
+    server_modules = run_after_preload("server", "print(*sys.modules)")
+    assert run_after_preload("client", WITHOUT_FILES_SCRIPT) >= server_modules
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    ("role", "unused_packages"),
-    [("server", {"sim", "api", "embed"}), ("client", {"sim", "api", "embed", "fsm", "raft", "state"})],
-)
-def test_preloading_reaches_no_package_that_the_agent_cannot_use(role, unused_packages):
-    loaded = run_after_preload(role, "print(*sys.modules)")
-    assert "pyconsul_agent.xds" in loaded
-    assert {package for package in unused_packages if f"pyconsul_agent.{package}" in loaded} == set()
+def test_a_server_preloads_no_package_that_it_cannot_use():
+    loaded = run_after_preload("server", "print(*sys.modules)")
+    assert "pyconsul_agent.xds.listeners" in loaded
+    assert not loaded & {"pyconsul_agent.sim", "pyconsul_agent.api", "pyconsul_agent.embed"}
+
+
+def imports_in(log):
+    """Return the modules that `TRACE_SCRIPT` has reported in a log."""
+    return set(re.findall(r"^imports (\S+)", log, re.MULTILINE))
 
 
 def use_everything(agent, token):
@@ -123,12 +136,15 @@ def test_preloaded_agents_keep_working_after_package_is_removed(tmp_path, is_enr
     shutil.copytree(ROOT / "pyconsul_agent", package / "pyconsul_agent")
     settings = 'connect { enabled = true } telemetry { prometheus_retention_time = "1m" }'
     flags, program = ("-ui", "-enable-script-checks", f"-hcl={settings}"), (sys.executable, "-c", TRACE_SCRIPT)
-    role = ["-init"] if is_enrolled else ["-server", "-bootstrap"]
-    agents = [Agent(tmp_path, worker_ip("127.0.187.1"), "a", *flags, *role, program=program)]
-    if not is_enrolled:
-        agents.append(
-            Agent(tmp_path, worker_ip("127.0.187.2"), "b", *flags, f"-retry-join={agents[0].ip}", program=program)
-        )
+    server_flags, client_flags = ["-server", "-bootstrap"], []
+    if is_enrolled:
+        assert main(["cluster", "prepare", "-out", str(tmp_path)]) == 0
+        server_flags = ["-init", f"-init-file={tmp_path}/init.secret"]
+        client_flags = [f"-join-token-file={tmp_path}/client.token"]
+    server = Agent(tmp_path, worker_ip("127.0.187.1"), "a", *flags, *server_flags, program=program)
+    client_flags.append(f"-retry-join={server.ip}")
+    client = Agent(tmp_path, worker_ip("127.0.187.2"), "b", *flags, *client_flags, program=program)
+    agents = [server, client]
     try:
         for agent in agents:
             agent.environ |= {"PYTHONPATH": str(package), "PYCONSUL_PRELOAD": "1"}
@@ -136,11 +152,14 @@ def test_preloaded_agents_keep_working_after_package_is_removed(tmp_path, is_enr
         for agent in agents:
             wait_for(lambda agent=agent: PRELOADED_MESSAGE in agent.out, "the preload")
             wait_for(lambda agent=agent: agent.call("GET", "/v1/status/leader").json(), "a leader")
+        assert not imports_in(client.out) & UNUSED_BY_CLIENTS
         shutil.rmtree(package)
-        token = wait_for((agents[0].data_dir / "admin.token").read_text, "the token").strip() if is_enrolled else ""
+        token = wait_for((server.data_dir / "admin.token").read_text, "the token").strip() if is_enrolled else ""
         for agent in agents:
             use_everything(agent, token)
-            assert re.findall(r"^imports (\S+)", agent.out.partition(PRELOADED_MESSAGE)[2], re.MULTILINE) == []
+            agent.assert_clean()
+        assert imports_in(server.out.partition(PRELOADED_MESSAGE)[2]) == set()
+        assert imports_in(client.out.partition(PRELOADED_MESSAGE)[2]) <= set(agent_modules())
     finally:
         for agent in agents:
             agent.close()

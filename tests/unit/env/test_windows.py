@@ -47,7 +47,7 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.embed.instance import build_options
 from pyconsul_agent.env.real import real_env
 
-for name in preload.needed_modules(build_options({"server": True}, real_env())):
+for name in (*preload.agent_modules(), *preload.needed_libraries(build_options({"server": True}, real_env()))):
     __import__(name)
 for name, entry in COMMANDS.items():
     if entry.target and name not in UNIX_COMMANDS:
