@@ -77,8 +77,11 @@ GAUGES = _declare_all(
     ("runtime.alloc_bytes", "resident memory of the process"),
     ("runtime.event_loop_lag_ms", "maximum event loop delay in this interval; pyconsul only"),
     ("runtime.free_count", "number of objects that the garbage collector has freed"),
-    ("runtime.heap_objects", "number of container objects tracked by the garbage collector"),
-    ("runtime.malloc_count", "total container objects, freed and live"),
+    (
+        "runtime.heap_objects",
+        "blocks in Python's allocator; 0 with malloc, the default for memory limits up to 512 MiB",
+    ),
+    ("runtime.malloc_count", "sum of runtime.heap_objects and runtime.free_count"),
     ("runtime.num_goroutines", "number of asyncio tasks"),
     ("runtime.sys_bytes", "memory that the process has obtained from the system, which is its resident memory"),
     ("runtime.total_gc_pause_ns", "time spent in the garbage collector"),
