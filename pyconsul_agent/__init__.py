@@ -11,8 +11,6 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.version import VERSION as __version__
-
 if TYPE_CHECKING:
     from pyconsul_agent.api.acl import ACL, Grants
     from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Link, Policy, Role, Token
@@ -82,6 +80,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.embed.cluster import Cluster
     from pyconsul_agent.embed.trace import RecordedRequest
     from pyconsul_agent.errors import ConfigError, ConsulError
+    from pyconsul_agent.version import VERSION as __version__
     from pyconsul_agent.wire.spiffe import Identity
 
 __all__ = [  # noqa: RUF022
@@ -241,6 +240,10 @@ _MODULE_BY_NAME = {name: module for module, names in _NAMES_BY_MODULE.items() fo
 
 
 def _import_name(name: str) -> Any:
+    if name == "__version__":
+        from pyconsul_agent.version import VERSION
+
+        return VERSION
     if name not in _MODULE_BY_NAME:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     from importlib import import_module

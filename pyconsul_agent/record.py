@@ -86,15 +86,14 @@ class _RecordType(msgspec.StructMeta):
             if "ClassVar[" in str(hint):
                 continue
             default = body.get(key, msgspec.NODEFAULT)
-            declared_fields[key] = declaration = replace(
-                default if isinstance(default, Field) else Field(default), name=key, type=hint
-            )
-            if declaration.default_factory is not None:
-                body[key] = msgspec.field(
-                    default_factory=declaration.default_factory, name=declaration.metadata.get("wire")
-                )
-            elif isinstance(default, Field):
-                body[key] = msgspec.field(default=declaration.default, name=declaration.metadata.get("wire"))
+            if not isinstance(default, Field):
+                declared_fields[key] = Field(default, name=key, type=hint)
+                continue
+            declared_fields[key] = replace(default, name=key, type=hint)
+            if default.default_factory is None:
+                body[key] = msgspec.field(default=default.default, name=default.metadata.get("wire"))
+            else:
+                body[key] = msgspec.field(default_factory=default.default_factory, name=default.metadata.get("wire"))
         options.setdefault("kw_only", any(getattr(base, "_kw_only", False) for base in bases))
         body |= {"_declared": declared_fields, "_kw_only": options["kw_only"]}
         return super().__new__(cls, name, bases, body, **options)

@@ -59,7 +59,7 @@ def _stored_since(*release: int, is_mesh_field: bool = False) -> bool:
     return field(default=False, metadata={"since": release, "added": True, "stored": True, "mesh": is_mesh_field})
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, repr=False)
 class Presented:
     """The version of Consul that an agent presents, and the table of differences between versions.
 
@@ -309,6 +309,9 @@ class Presented:
     """Whether errors about namespaces, duplicate splits and ingress listeners are worded differently."""
     chains_name_partition: bool = _except_in_1_22(1, 16)
     """Whether discovery chains include partitions in their names, the `Default` field and virtual IPs."""
+
+    def __repr__(self) -> str:
+        return f"Presented({self.version!r}, is_default={self.is_default})"
 
     @property
     def is_later(self) -> bool:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import functools
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Protocol
-from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import TokenResolver
@@ -60,6 +59,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.denials import DenialRecorder
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.wire.go.gotime import format_http_time
 
 if TYPE_CHECKING:  # only the agents that have these parts import them
     from pyconsul_agent.agent.checks.external import ExternalChecks
@@ -395,7 +395,7 @@ def make_ui(options: Options, env: Env) -> UIFiles | None:
     ui_config = options.ui_config
     if not ui_config.enabled and not ui_config.dir:
         return None
-    last_modified = "" if options.presented.undated_ui else format_date_time(env.clock.wall_ns() // 1_000_000_000)
+    last_modified = "" if options.presented.undated_ui else format_http_time(env.clock.wall_ns() // 1_000_000_000)
     settings: dict[str, object] = {"dashboards": dict(ui_config.dashboard_url_templates)}
     if options.enrolled is not None:
         settings["isEnrolled"] = True

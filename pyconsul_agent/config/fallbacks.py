@@ -8,12 +8,12 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.certificates import HOST_PATTERN
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.cloud_join import EXEC_PREFIX, is_cloud_join
 
 DEFAULT_IF_EMPTY = (
@@ -34,7 +34,7 @@ GOSSIP_MINIMUMS = {
 _DEFAULTS = Options()
 
 
-class Fallback(NamedTuple):
+class Fallback(Record):
     """The value to use for a key, and the warning that follows the key's name."""
 
     key: str
@@ -45,10 +45,10 @@ class Fallback(NamedTuple):
 def apply_fallbacks(options: Options) -> Options:
     """Return the options with their unusable settings replaced, and with the warnings about them."""
     for find in (_other_spellings, _gossip_minimums, _probe_timeouts, _metrics_sinks, _certificate_names, _cloud_joins):
-        for key, value, warning in find(options):
-            options = _with_value(options, key, value)
-            if warning:
-                options = replace(options, warnings=(*options.warnings, f"{key} {warning}"))
+        for fallback in find(options):
+            options = _with_value(options, fallback.key, fallback.value)
+            if fallback.warning:
+                options = replace(options, warnings=(*options.warnings, f"{fallback.key} {fallback.warning}"))
     return options
 
 

@@ -17,7 +17,6 @@ from pyconsul_agent.config.addresses import parse_ip, private_ipv4, public_ipv6
 from pyconsul_agent.config.definitions import problems, startup_warnings
 from pyconsul_agent.config.fallbacks import apply_fallbacks
 from pyconsul_agent.config.options import DAY_S, Options, Performance, Resolved
-from pyconsul_agent.config.templates import expand
 from pyconsul_agent.config.tls import resolve_tls_options
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
@@ -183,6 +182,10 @@ class _AddressExpander:
 
     def texts(self, key: str, text: str) -> tuple[str, ...]:
         """Expand `text` and split it at whitespace. A template with no match yields nothing. Raises ConfigError."""
+        if "{{" not in text:
+            return tuple(text.split())
+        from pyconsul_agent.config.templates import expand
+
         try:
             return tuple(expand(text, self._interfaces).split())
         except ConfigError as error:

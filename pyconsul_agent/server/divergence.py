@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Iterator
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.keys import service_key
-from pyconsul_agent.state.newer_data import describe, lost_on
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
@@ -30,6 +29,8 @@ def divergence_risks(server: ServerInfo, store: Store) -> list[str]:
     """
     if server.is_ours:
         return []
+    from pyconsul_agent.state.newer_data import describe, lost_on
+
     release = presented_for_release(server.build)
     subject = f"server {server.name} is Consul {release.version}"
     risks = [

@@ -16,7 +16,6 @@ from typing import Protocol
 from pyconsul_agent.agent.outgoing.proxies import SOCKS_SCHEMES, Proxies
 from pyconsul_agent.agent.outgoing.request import BadRequest, HTTP1Required, Request, encode_request, follow_redirect
 from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
-from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
 from pyconsul_agent.agent.outgoing.url import URL, BadURL
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import Stream, open_by_name
@@ -170,6 +169,8 @@ class Client:
     async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
         """Open a tunnel through a proxy, and start TLS for an https URL. Raises NetError, DecodeError or OSError."""
         if proxy.scheme in SOCKS_SCHEMES:
+            from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
+
             await open_socks_tunnel(stream, proxy, url)
         else:
             await _open_http_tunnel(stream, proxy, url)

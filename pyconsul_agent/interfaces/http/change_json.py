@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any
 
 from pyconsul_agent.interfaces.http.config import entry_json
+from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.structs.history import UNKNOWN, Change, RollbackReply
@@ -16,7 +17,7 @@ from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gotime import format_time
 
 
-class RenderOptions(NamedTuple):
+class RenderOptions(Record):
     """Options for rendering changes: whether to include values and history IDs, and which Consul version to match."""
 
     values: bool

@@ -13,11 +13,12 @@ import struct
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
-from typing import Any, NamedTuple
+from typing import Any
 
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.record import Record
 from pyconsul_agent.server.history.row_types import (
     FORM,
     INDEX,
@@ -36,7 +37,7 @@ _BLOCK_HEADER = struct.Struct(">QB?")
 FRAME_BYTES = _FRAME_HEADER.size
 
 
-class Block(NamedTuple):
+class Block(Record):
     """A block whose rows have not been unpacked yet."""
 
     last: int

@@ -15,9 +15,9 @@ import types
 import typing
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, TypeVar, cast
 
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.record import Record, fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
@@ -83,7 +83,7 @@ def go_kind(value: object) -> str:
 # --- names --------------------------------------------------------------------------------------------------------
 
 
-class _Field(NamedTuple):
+class _Field(Record):
     """A field under one of its names. `shown` is the name used in error paths."""
 
     attribute: str
@@ -126,7 +126,7 @@ def _file_fields(struct_type: type) -> dict[str, _Field]:
     return fields_by_key
 
 
-class _DecodeRules(NamedTuple):
+class _DecodeRules(Record):
     """The differences between `decode` and `decode_file`."""
 
     fields: Callable[[type], dict[str, _Field]]
@@ -361,7 +361,7 @@ _WEAK_RULES = _DecodeRules(
     opaque=convert_untyped,
     unset=lambda form: {},
 )
-_WEAK_LEGACY_RULES = _WEAK_RULES._replace(fields=lambda form: _go_fields(form, newer_fields=False))
+_WEAK_LEGACY_RULES = replace(_WEAK_RULES, fields=lambda form: _go_fields(form, newer_fields=False))
 
 
 # --- the types of files -------------------------------------------------------------------------------------------

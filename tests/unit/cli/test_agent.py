@@ -420,6 +420,17 @@ def test_plain_start_imports_no_enrollment_modules():
     assert modules_imported_by(modules, {f"pyconsul_agent.{name}" for name in names}) == []
 
 
+@pytest.mark.gate
+def test_plain_start_imports_no_rarely_used_modules():
+    rarely_used = {"wsgiref", "pyconsul_agent.agent.outgoing.socks", "pyconsul_agent.config.templates"}
+    assert modules_imported_by("pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process", rarely_used) == []
+
+
+@pytest.mark.gate
+def test_entry_point_does_not_build_the_table_of_versions():
+    assert modules_imported_by("pyconsul_agent.__main__", {"pyconsul_agent.version"}) == []
+
+
 def modules_imported_by(modules, candidates):
     script = f"import sys, {modules}; print(*(set(sys.argv[1:]) & set(sys.modules)))"
     command = [sys.executable, "-c", script, *candidates]

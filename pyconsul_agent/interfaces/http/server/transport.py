@@ -7,7 +7,6 @@ client over its connection limit receives a 429 and is disconnected.
 from __future__ import annotations
 
 import asyncio
-from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.env.base import Clock, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
@@ -27,6 +26,7 @@ from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
+from pyconsul_agent.wire.go.gotime import format_http_time
 
 UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
@@ -195,5 +195,5 @@ class HTTPServer:
         """Return the value of the Date header, which is formatted once a second."""
         second = self._clock.wall_ns() // 1_000_000_000
         if second != self._cached_date[0]:
-            self._cached_date = (second, format_date_time(second).encode())
+            self._cached_date = (second, format_http_time(second).encode())
         return self._cached_date[1]
