@@ -41,7 +41,7 @@ def test_package_import_does_not_load_embed():
     code = "import sys, pyconsul_agent; print(*(name for name in sys.modules if name.startswith('pyconsul_agent')))"
     environment = {**os.environ, "PYTHONPATH": str(Path(pyconsul_agent.__file__).parents[1])}
     result = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, check=True)
-    assert set(result.stdout.split()) == {"pyconsul_agent", "pyconsul_agent.version"}
+    assert set(result.stdout.split()) == {"pyconsul_agent"}
 
 
 async def test_agent_stops_when_block_raises():
