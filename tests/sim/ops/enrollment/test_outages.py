@@ -84,6 +84,27 @@ def test_removing_the_leader_fails_no_write_at_other_agents():
     simulate(scenario)
 
 
+@pytest.mark.heavy
+def test_client_warns_about_its_renewal_in_an_outage_but_not_in_a_rolling_restart():
+    async def scenario(site):
+        *servers, _ = await site.whole()
+
+        def warnings():
+            return [line for line in site.log if "WARN" in line and "cannot renew the enrollment" in line]
+
+        for server in servers * 3:
+            await server.stop()
+            server.start()
+            await asyncio.sleep(5)
+        assert warnings() == []
+        for server in servers:
+            server.kill()
+        await asyncio.sleep(5)
+        assert "connection refused" in warnings()[0]
+
+    simulate(scenario)
+
+
 async def finding_actions(site, node):
     """The actions by kind."""
     return {

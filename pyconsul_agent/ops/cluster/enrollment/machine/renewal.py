@@ -170,6 +170,9 @@ class Renewal:
             is_fresh = reply is not None and reply.grant is not None
             failures = failures + 1 if reply is None else 0
             self.error = _summarize_errors(self._errors_by_server) if failures else None
+            # One round can fail in a rolling restart, because the request waits at each server until that one stops.
+            if failures > 1:
+                self._throttled_log.emit(self._log.warn, "cannot renew the enrollment", error=self.error)
             if failures:
                 await sleep(backoff_s(failures - 1, PAUSE_S, PAUSE_S_MAX) * self._random.uniform(0.5, 1.0))
 
@@ -314,8 +317,10 @@ class Renewal:
                     yield address
 
     def _record_failure(self, server: str, error: ConsulError) -> None:
-        """Record a server's error. The first unavailable server in a round is probably restarting: no warning."""
-        is_routine = not self._errors_by_server and isinstance(error, NetError | Disconnected | NoLeader)
+        """Record a server's error. An unavailable server may be restarting, so that alone is no warning."""
         self._errors_by_server[server] = error
-        write = self._log.debug if is_routine else self._log.warn
-        self._throttled_log.emit(write, "cannot renew the enrollment with a server", server=server, error=str(error))
+        message = "cannot renew the enrollment with a server"
+        if isinstance(error, NetError | Disconnected | NoLeader):
+            self._log.debug(message, server=server, error=str(error))
+        else:
+            self._throttled_log.emit(self._log.warn, message, server=server, error=str(error))
