@@ -184,8 +184,11 @@ class Connection(TimedProtocol):
         """
         self._cancel_timers()
         if self._transport is not None:
-            if answer and self._busy and self._writable and not isinstance(self._in_progress, Response):
-                self._transport.write(answer)
+            if answer and self._writable and not isinstance(self._in_progress, Response):
+                if self._busy:
+                    self._transport.write(answer)
+                # An idle connection may have got its response a moment ago, when the agent stopped its RPC calls. A
+                # reset could discard that response before the client reads it.
                 self._transport.close()
             self._transport.abort()
         return self._job if self._job is not None and self._job.cancel() else None
