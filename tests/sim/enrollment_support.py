@@ -245,7 +245,8 @@ def simulate(scenario, seed=1):
         await site.cluster.stop()
         assert site.cluster.bug_log_lines == []
         forbidden = (*site.secrets, "PRIVATE KEY", "handler failed", "duty failed")
-        assert [line for line in site.log if any(text in line for text in forbidden)] == []
+        forbidden_lines = [line for line in site.log if any(text in line for text in forbidden)]
+        assert not forbidden_lines, forbidden_lines
 
     with World(seed=seed) as world, seeded_keys(world), simulated_dates():
         world.run(whole(Site(world)))

@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import LeadershipLost, RestoredWhileCommitting, RPCError
+from pyconsul_agent.errors import LeadershipLost, LeadershipTransferInProgress, RestoredWhileCommitting, RPCError
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
@@ -149,6 +149,9 @@ class LeaderLoop:
                 try:
                     with acting_as(MEMBERS):
                         await self._run_round()
+                except LeadershipTransferInProgress as error:
+                    self._log.debug("planned work interrupted the leader duties", reason=str(error))
+                    await sleep(RETRY_S)
                 except Exception as error:
                     # Catch everything: otherwise this server would remain the leader but never become ready for reads.
                     self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
@@ -201,8 +204,8 @@ class LeaderLoop:
             try:
                 with acting_as("leader:" + name.lower().replace(" ", "-")):
                     return await duty()
-            except RestoredWhileCommitting:
-                self._log.debug("a restore interrupted a leader duty", duty=name)
+            except (LeadershipTransferInProgress, RestoredWhileCommitting) as error:
+                self._log.debug("planned work interrupted a leader duty", duty=name, reason=str(error))
                 await sleep(RETRY_S)
             except Exception as error:
                 self._log.error("leader duty failed, trying again", duty=name, error=f"{type(error).__name__}: {error}")
