@@ -87,7 +87,9 @@ def test_restored_server_reports_running_original_cluster():
         await asyncio.sleep(25)
         assert (await finding_severities(site, new))["takeover-contested", "n3"] == "critical"
         summary = (await node_findings(site, new))["takeover-contested"]
-        assert "has split in two" in summary and f"(at {server.ip}:8300)" in summary
+        assert "has split in two" in summary
+        # The two servers poll each other, and the finding names the latest evidence.
+        assert f"(at {server.ip}:8300)" in summary or f"(according to {server.name})" in summary
         server.kill()
         await asyncio.sleep(60)
         assert ("takeover-contested", "n3") not in await finding_severities(site, new)
