@@ -185,4 +185,5 @@ def _raft_config(config: ServerConfig, env: Env) -> RaftConfig:
         trailing_logs=config.trailing_logs,
         pre_vote=config.pre_vote,
         memory_bytes_max=env.memory.log_bytes_max(defaults.memory_bytes_max),
+        inflight_bytes_max=env.memory.log_bytes_max(defaults.inflight_bytes_max),
     )
