@@ -96,6 +96,7 @@ def make_core(
         clock=env.clock,
         blocking=env.blocking,
         before_restore=env.memory.make_room,
+        on_applied_bytes=env.memory.record_writes,
         rng=env.random,
         log=log.named("raft"),
         resolve=directory.dial_address,

@@ -77,10 +77,14 @@ class AppliedBytes:
         self.next_checkpoint_bytes = SIZE_CHECKPOINT_BYTES
         self.mark_reached = asyncio.Event()
         """Set at each mark."""
+        self.on_mark: Callable[[int], None] = lambda size_bytes: None
+        """Called at each mark, with the bytes since the previous one."""
         self._size_checkpoints: deque[tuple[int, int]] = deque(maxlen=SIZE_CHECKPOINTS_MAX)
 
     def mark(self, index: int) -> None:
         """Record the total at `index`, which has reached `next_checkpoint_bytes`."""
+        previous_total = self.next_checkpoint_bytes - SIZE_CHECKPOINT_BYTES
+        self.on_mark(self.total - previous_total)
         self._size_checkpoints.append((index, self.total))
         self.next_checkpoint_bytes = self.total + SIZE_CHECKPOINT_BYTES
         self.mark_reached.set()

@@ -81,6 +81,7 @@ class RaftNode(RaftStatus):
         clock: Clock,
         blocking: Worker,
         before_restore: Callable[[], None] = lambda: None,
+        on_applied_bytes: Callable[[int], None] = lambda size_bytes: None,
         rng: random.Random,
         log: Log,
         resolve: Callable[[Server], tuple[str, int]],
@@ -134,6 +135,7 @@ class RaftNode(RaftStatus):
         self._stored_event = asyncio.Event()
         self._disk = Persister(storage, machine, blocking, log, clock, meter)
         self._disk.before_restore = before_restore
+        self._on_applied_bytes = on_applied_bytes
         self._open_requests: dict[int, _OpenRequest] = {}
         """The peers' requests that the core has not responded to yet, by token."""
         self._request_tokens = itertools.count(1)
@@ -155,6 +157,7 @@ class RaftNode(RaftStatus):
         self._loop = asyncio.get_running_loop()
         initial_state = await self._disk.load(has_peers, self._me.id)
         self._applier = Applier(self._fsm, self._clock, self.kick)
+        self._applier.bytes.on_mark = self._on_applied_bytes
         now = self._clock.boottime()
         log_id = self._new_log_id()
         self._raft = Raft(self._config, self._me, initial_state, self._storage.reader, self._random, now, log_id)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app import compose
+from pyconsul_agent.env import memory
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from tests.support.acl_cluster import simulate
 
@@ -41,3 +42,19 @@ def test_follower_with_a_slow_disk_catches_up_in_small_batches(monkeypatch):
     simulate(scenario)
     assert sum(batch_sizes) > 40 * len(HALF_MIB_VALUE)
     assert max(batch_sizes) <= 5 * MIB
+
+
+def test_server_returns_free_memory_as_writes_add_up(monkeypatch):
+    releases = []
+    monkeypatch.setattr(memory, "release_freed_memory", lambda: releases.append(None))
+
+    async def scenario(site):
+        server = await site.server()
+        counts = []
+        for _ in range(4):
+            for _ in range(10):
+                await server.ok("PUT /v1/kv/large", HALF_MIB_VALUE)
+            counts.append(len(releases))
+        return counts
+
+    assert simulate(scenario) == [0, 1, 1, 2]
