@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.errors import CannotBeSpared, DialError
+from pyconsul_agent.errors import CannotBeSpared, DialError, LeadershipTransferInProgress
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.directory import ServerDirectory, servers_by_id
 from pyconsul_agent.server.endpoints.kvs import KeyValues
@@ -85,6 +85,21 @@ def test_leader_tasks_survive_any_failure(barriers, errors):
         return ready, loop.ready
 
     assert run(main()) == (True, False)
+
+
+def test_handover_that_interrupts_the_leader_loop_logs_no_error():
+    log = Recorder()
+
+    async def main():
+        reconciler = Reconciler(LeadershipTransferInProgress())
+        loop = LeaderLoop(Proposer(), reconciler, log, members=list, announce=lambda: None, establish=(), duties=())
+        loop.leadership(True, 2)
+        await asyncio.sleep(10.0)
+        assert loop.ready and not reconciler.errors
+        await loop.stop()
+
+    run(main())
+    assert log.messages("error") == []
 
 
 def test_failed_leader_task_restarts():
