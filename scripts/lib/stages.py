@@ -15,6 +15,8 @@ HANGING = ("-o", "faulthandler_timeout=1200", "-o", "faulthandler_exit_on_timeou
 """Options that end a test after 20 minutes, with its stack."""
 VIRTUAL_TIME = ("tests/sim/", "tests/unit/")
 """The directories whose long tests only compute, and so can wait for a processor."""
+SLOWEST_SIMULATION_FILE = "tests/unit/gossip/test_long_runs.py"
+"""Its day of gossip takes about a third of a release run's processor time, so it starts first."""
 
 
 @dataclass
@@ -85,6 +87,7 @@ def long_runs(marker: str) -> Stage:
     """Real clusters, and next to them the simulations, on the processor time that the clusters leave."""
     files = files_marked("long", "release")
     virtual = [file for file in files if file.startswith(VIRTUAL_TIME)]
+    virtual.sort(key=lambda file: file != SLOWEST_SIMULATION_FILE)
     real = [file for file in files if file not in virtual]
     clusters = Command("clusters", [workers(2 * PROCESSORS + 1), "-m", marker, *real])
     simulations = Command("simulations", [f"-n{PROCESSORS}", "-m", marker, *virtual], is_low_priority=True)
