@@ -162,7 +162,13 @@ class Dispatcher:
         except DecodeError as error:
             raise RPCError(netrpc.decoder_error_text(error.reason)) from error
         route = self._route_call if endpoint.method.is_repeatable else self._route_write
-        outcome = await route(endpoint, request, body)
+        try:
+            outcome = await route(endpoint, request, body)
+        except NoLeader as error:
+            # The caller would take a plain NoLeader for the end of a wait for a leader, and try no other server.
+            if self._gate.is_closed:
+                raise ServerStopping from error
+            raise
         if isinstance(outcome, _Remote):
             return outcome.body
         if method_name in LIST_METHODS:
@@ -267,7 +273,7 @@ class Dispatcher:
     async def _route_write(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Route a call that cannot be repeated. A server that stops must either finish or refuse it."""
         if self._gate.is_closed and endpoint.method.where is not Where.LOCAL:
-            raise NoLeader if body is None else ServerStopping
+            raise NoLeader
         self._gate.accepted_count += 1
         try:
             return await self._route_call(endpoint, request, body)
@@ -360,11 +366,8 @@ class Dispatcher:
     async def _serve_at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
         retries = Retries(request, asyncio.get_running_loop().time())
-        is_own_call = body is None
         while True:
-            if self._gate.is_closed:
-                raise NoLeader if is_own_call else ServerStopping
-            if self._is_stray():
+            if self._gate.is_closed or self._is_stray():
                 raise NoLeader
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.

@@ -70,6 +70,28 @@ def test_watcher_outlasts_a_rolling_restart(mode):
 
 
 @pytest.mark.gate
+def test_watcher_whose_wait_ends_at_a_stopping_leader_moves_to_another_server():
+    async def scenario(run):
+        client = run.nodes["client1"]
+        server = run.nodes[client.agent.delegate.servers_to_call()[0].name]
+        if not server.is_leader:
+            node_id = (await run.json(server.name, "/v1/agent/self"))["Config"]["NodeID"]
+            await run.ask(server.name, "POST", f"/v1/operator/raft/transfer-leader?id={node_id}")
+        await run.put(server.name, "color", "blue")
+        path = f"/v1/kv/color?raw&wait={LONGER_THAN_HOLD_S}s&index={await index_of(run, 'color')}"
+        modes = ("", "&stale", "&consistent")
+        watchers = asyncio.gather(*(run.ask("client1", "GET", path + mode, timeout_s=60) for mode in modes))
+        await asyncio.sleep(LONGER_THAN_HOLD_S - 0.1)
+        assert server.is_leader and client.agent.delegate.servers_to_call()[0].name == server.name
+
+        client.process.stall(1.0)  # the stop waits for this caller
+        await server.stop()
+        assert [response.body for response in await watchers] == [b"blue"] * 3
+
+    run_example(scenario)
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("stall_s", [3, 6])
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_stall_during_a_restart_delays_reads_no_longer_than_it_lasts(role, stall_s):
