@@ -74,7 +74,7 @@ class RPCServer:
         optional_handlers = ((FirstByte.RAFT, raft_accept), (FirstByte.SNAPSHOT, snapshot), (FirstByte.GRPC, grpc))
         self._handlers.update({byte: handler for byte, handler in optional_handlers if handler is not None})
         self._tasks = TaskOwner(log)
-        self._caller_connections: set[asyncio.StreamWriter] = set()
+        self._caller_connections: dict[asyncio.StreamWriter, None] = {}
         """The connections that carry calls or subscriptions."""
         self._sessions: dict[MuxConnection, None] = {}
         self._listener: Listener | None = None
@@ -158,7 +158,7 @@ class RPCServer:
             if connection is not None:
                 writer = connection.writer
                 if connection.protocol not in (FirstByte.RAFT, FirstByte.SNAPSHOT):
-                    self._caller_connections.add(writer)
+                    self._caller_connections[writer] = None
                 await self._serve_protocol(connection, peer)
         except TimeoutError:
             self._log.debug("timed out reading a message", peer=text)
@@ -169,7 +169,7 @@ class RPCServer:
         except Exception as error:
             self._log.error("RPC connection failed", peer=text, error=f"{type(error).__name__}: {error}")
         finally:
-            self._caller_connections.discard(writer)
+            self._caller_connections.pop(writer, None)
         await close_writer(writer)
 
     async def _serve_protocol(self, connection: AcceptedConnection, peer: Address) -> None:
