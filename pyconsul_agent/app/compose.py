@@ -111,6 +111,7 @@ class Agent:
         self._unlock_data_dir = lock_data_dir(env.files, options.data_dir) if options.data_dir else None
         self.node_id = node_id(env, options.data_dir, options.node_id, use_host_id=not options.disable_host_node_id)
         self._tasks = TaskOwner(self._log)
+        self._coordinates_task: asyncio.Task[None] | None = None
         self._own_tokens = factories.make_own_tokens(options, env, self._log)
         self._connectivity_changed = Notifier()
         self._enrollment = self._make_enrollment()
@@ -330,7 +331,7 @@ class Agent:
 
             self._tasks.start(reload_when_changed(self._reloadable_file_contents, self.request_reload), "auto reload")
         if not options.disable_coordinates:
-            self._tasks.start(
+            self._coordinates_task = self._tasks.start_task(
                 send_coordinates(
                     self.delegate,
                     self._log,
@@ -442,6 +443,8 @@ class Agent:
         """
         if not self.delegate.lan.is_id_contested:
             self._sync.note_leaving()
+            if self._coordinates_task is not None:
+                self._coordinates_task.cancel()
             await self.delegate.leave()
 
     async def stop(self, *, silently: bool = False) -> None:

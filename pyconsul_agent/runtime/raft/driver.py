@@ -480,6 +480,7 @@ class RaftNode(RaftStatus):
         self._wakeup.set()
 
     async def _ready_loop(self) -> None:
+        has_ticked = False
         while True:
             if not self.running:
                 return  # the disk failed: stop responding even to heartbeats, so that the leader notices
@@ -489,6 +490,9 @@ class RaftNode(RaftStatus):
                 self._process_ready(ready)
                 self._observe_changes()
                 continue
+            if has_ticked:
+                has_ticked = False
+                self._observe_changes()  # a server that does not campaign forgets its leader without a Ready
             if (lost_writes := self._raft.lost_writes) is not None and lost_writes.is_own_cluster:
                 await self._keep_lost_writes(lost_writes)
             deadline = self._raft.deadline
@@ -498,6 +502,7 @@ class RaftNode(RaftStatus):
             now = self._clock.boottime()
             if deadline is not None and now >= deadline:
                 self._raft.tick(now)
+                has_ticked = True
                 if now >= self._contact_sample_due:
                     self._measure_contact(now)
             if self.running and self._applier.has_room() and (ready := self._raft.ready_to_apply(now)) is not None:

@@ -9,7 +9,7 @@ from pyconsul_agent.raft.types import Role
 
 
 class LeadershipWatch:
-    """Detects leader changes by comparing the core's state, after each Ready, with what was last reported."""
+    """Detects leader changes by comparing the core's state, after each Ready or tick, with the last report."""
 
     def __init__(self) -> None:
         self.leadership: list[Callable[[bool, int], None]] = []
