@@ -2,7 +2,7 @@
 
 Python keeps small objects in arenas of 1 MiB. It returns an arena only when all of its objects are freed, and never
 uses one for a large value. A few surviving rows therefore pin the memory of a whole deleted tree. The C library's
-allocator reuses that memory for values of any size, and can return it page by page, but takes more processor time.
+allocator can return that memory to the system page by page, but takes more processor time.
 """
 
 from __future__ import annotations
