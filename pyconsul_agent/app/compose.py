@@ -363,12 +363,11 @@ class Agent:
 
     def _load_tls_contexts(self, options: Options) -> Contexts:
         """Load the TLS contexts from the current files. Raises ConfigError."""
-        is_issued = options.auto_encrypt.tls or options.enrolled is not None
         return load_contexts(
             self._env.files,
             *tls_settings(options),
             issued_certificate=self._issued_certificate,
-            is_issued=is_issued,
+            is_issued=options.has_issued_certificate,
             grpc=grpc_tls_settings(options),
         )
 

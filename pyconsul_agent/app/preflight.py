@@ -94,8 +94,7 @@ def _certificate_warnings(options: Options, env: Env) -> list[ConfigWarning]:
     grpc_tls = grpc_tls_settings(options)
     if problems := unreadable_files(env.files, rpc_tls, https_tls, grpc_tls):
         return [_missing_path_warning(problem) for problem in problems]
-    is_issued = options.auto_encrypt.tls or options.enrolled is not None
-    contexts = load_contexts(env.files, rpc_tls, https_tls, is_issued=is_issued, grpc=grpc_tls)
+    contexts = load_contexts(env.files, rpc_tls, https_tls, is_issued=options.has_issued_certificate, grpc=grpc_tls)
     if not contexts.certificates:
         return []
     tls = AgentTLS(contexts, domain=options.domain)

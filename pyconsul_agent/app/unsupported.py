@@ -41,7 +41,7 @@ def ignored_option_warnings(options: Options) -> list[str]:
 
 def _ports_without_certificate(options: Options) -> Iterator[str]:
     tls = options.tls
-    is_issued = options.auto_encrypt.tls
+    is_issued = options.has_issued_certificate
     if options.ports.https > 0 and not (tls.https.cert_file or is_issued):
         yield "ports.https refuses connections: tls.https has no certificate"
     if options.ports.grpc_tls > 0 and not (tls.grpc.cert_file or (is_issued and tls.grpc.use_auto_cert)):

@@ -621,3 +621,8 @@ class Options(Record, kw_only=True):
     def presented(self) -> Presented:
         """Return the Consul version that `present_version` selects. The options must have been validated."""
         return PRESENTABLE_VERSIONS[self.present_version] if self.present_version else DEFAULT
+
+    @property
+    def has_issued_certificate(self) -> bool:
+        """Whether the servers issue this agent's certificate, by `auto_encrypt` or by enrollment."""
+        return self.auto_encrypt.tls or self.enrolled is not None

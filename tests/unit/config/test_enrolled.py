@@ -4,6 +4,7 @@ import tarfile
 
 import pytest
 
+from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.cli.commands.agent import sources_from_flags
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.tls import grpc_follows_https
@@ -42,6 +43,12 @@ def test_join_token_from_any_source_sets_role(options, given, environ):
     parsed = options(given, environ)
     assert (parsed.server, parsed.enrolled.join_token.strip(), parsed.warnings) == (True, TOKEN, ())
     assert TOKEN not in repr(parsed)
+
+
+def test_tls_ports_of_enrolled_agent_need_no_certificate_file(options):
+    ports = {"hcl": ["ports { https = 8501, grpc_tls = 8503 }"]}
+    assert ignored_option_warnings(options({"join-token": TOKEN, **ports})) == []
+    assert len(ignored_option_warnings(options(ports))) == 2
 
 
 @pytest.mark.parametrize("key", ["node_name", "datacenter", "domain"])
