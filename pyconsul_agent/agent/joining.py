@@ -144,15 +144,28 @@ async def join_early(join: Join, addresses: Sequence[str], log: Log) -> None:
         log.debug("Initial join failed; retry_join will keep trying", error=str(error) or "i/o timeout")
 
 
-async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryPolicy, log: Log, *, pool: str) -> None:
+async def join_until_done(
+    join: Join,
+    addresses: Sequence[str],
+    rules: RetryPolicy,
+    log: Log,
+    *,
+    pool: str,
+    is_in_cluster: Callable[[], bool] = lambda: False,
+) -> None:
     """Retry the join until it succeeds. Raises JoinFailed after the last attempt.
 
     The pause grows until it reaches the interval. Attempts before that point do not count against either limit.
+
+    An agent can find its cluster without these addresses, for example after their server was replaced. It keeps trying
+    them, because they may be the only link to other members. But failures are no longer warnings, unless the agent will
+    exit after the last attempt.
     """
     attempt = 0
+    is_quiet = False
     for failures in count():
         try:
-            await join_once(join, addresses, log, pool=pool)
+            await join_once(join, addresses, log, pool=pool, is_quiet=is_quiet)
             return
         except JoinFailed as error:
             pause_s = backoff_s(failures, FIRST_PAUSE_S, rules.interval_s, growth=BACKOFF_FACTOR)
@@ -160,7 +173,12 @@ async def join_until_done(join: Join, addresses: Sequence[str], rules: RetryPoli
                 attempt += 1
             if rules.attempts_max and attempt > rules.attempts_max:
                 raise JoinFailed(f"agent: max join {pool.upper()} retry exhausted, exiting") from error
-            log.warn("Join cluster failed, will retry", cluster=pool.upper(), retry_interval=f"{pause_s:.3g}s")
+            was_quiet = is_quiet
+            is_quiet = not rules.attempts_max and is_in_cluster()
+            if not is_quiet:
+                log.warn("Join cluster failed, will retry", cluster=pool.upper(), retry_interval=f"{pause_s:.3g}s")
+            elif not was_quiet:
+                log.info("Already in a cluster, will retry the join addresses without warnings", error=str(error))
             await sleep(pause_s)
 
 

@@ -25,6 +25,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.wire.cloud_join import is_cloud_join
 
 ResolveAddresses = Callable[[Sequence[str]], Awaitable[Sequence[str]]]
@@ -122,7 +123,8 @@ class Joins:
     async def _join_lan_until_done(self, extra_addresses: tuple[str, ...] = ()) -> None:
         options = self._options
         rules = RetryPolicy(options.retry_interval, options.retry_max)
-        await join_until_done(self.lan, options.retry_join + extra_addresses, rules, self._log, pool="lan")
+        addresses = options.retry_join + extra_addresses
+        await join_until_done(self.lan, addresses, rules, self._log, pool="lan", is_in_cluster=self._is_in_cluster)
 
     async def retry_wan(self, extra_addresses: tuple[str, ...] = ()) -> None:
         """Join the WAN pool, with retries. Raises JoinFailed."""
@@ -130,6 +132,11 @@ class Joins:
         rules = RetryPolicy(options.retry_interval_wan, options.retry_max_wan)
         addresses = options.retry_join_wan + extra_addresses
         await join_until_done(self._with_cloud_discovery(self._node.join_wan), addresses, rules, self._log, pool="wan")
+
+    def _is_in_cluster(self) -> bool:
+        """Return whether this agent has a working cluster. A server that only leads itself has none."""
+        alive_count = sum(member.status is MemberStatus.ALIVE for member in self._node.lan_members())
+        return alive_count > 1 and not self._is_stranded()
 
     def _is_stranded(self) -> bool:
         """Return whether this server knows no leader, or this client knows no server."""

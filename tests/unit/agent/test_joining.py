@@ -69,6 +69,18 @@ def test_retry_join_honors_interval_and_max_attempts():
     scene(work)
 
 
+@pytest.mark.parametrize(("attempts_max", "warning_count"), [(0, 0), (10, 7)])
+def test_member_of_a_cluster_keeps_retrying_and_warns_only_if_it_will_exit(attempts_max, warning_count):
+    async def work():
+        pool, log = Pool(answers_from=8), Recorder()
+        rules = RetryPolicy(5.0, attempts_max)
+        await join_until_done(pool.join, ["a"], rules, log, pool="lan", is_in_cluster=lambda: True)
+        assert len(pool.times) == 8
+        assert sum(level == "warn" for level, _, _ in log.lines) == warning_count
+
+    scene(work)
+
+
 def test_initial_join_waits_briefly_for_starting_peer():
     async def work():
         late_pool = Pool(answers_from=6)

@@ -10,6 +10,7 @@ from pyconsul_agent.app.joins import Joins
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import IDTaken, NetError
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.structs.member import Member, MemberStatus
 from tests.support.loops import run_sim
 from tests.unit.app.unsupported_support import IP, make_options
 
@@ -21,6 +22,7 @@ def start(outcomes, **flags):
     """Run an hour in which the joins have these outcomes. Return their count, the reasons to exit, and the log."""
     join = AsyncMock(side_effect=outcomes)
     node = Mock(join_lan=join, join_wan=join, is_seeking_servers=False, name_taken_by=None)
+    node.lan_members.return_value = [Member(name="self", address=IP, port=8301, status=MemberStatus.ALIVE)]
     log = Mock()
     reasons = []
 
@@ -46,6 +48,11 @@ def test_join_is_retried_until_a_member_responds(key, version):
 def test_failed_join_stops_the_start_as_1_10(key):
     with pytest.raises(JoinFailed, match="connection refused"):
         start(REFUSED, server=True, present_version="1.10.11", **{key: ["peer"]})
+
+
+def test_server_that_is_alone_keeps_warning():
+    _, _, log = start([REFUSED] * 5 + [1], server=True, bootstrap=True, retry_join=["peer"])
+    assert log.warn.call_count == 5
 
 
 def test_retry_max_limits_the_retries():
