@@ -15,7 +15,7 @@ import statistics
 import threading
 import time
 
-from scripts.lib.bench.frame import CONSUL, HTTP_PORT, OURS, Make, Server, fleet, makes, parser
+from scripts.lib.bench.frame import CONSUL, HTTP_PORT, OURS, Make, Server, fleet, makes, parser, private_mib
 
 SECONDS_MAX = 30.0
 RESIDENT_MIB_MAX = 190.0
@@ -76,6 +76,7 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--connections", type=int, default=8)
     args = options.parse_args(arguments)
     durations: dict[str, list[float]] = {}
+    private: dict[str, list[float]] = {}
     resident: dict[str, list[float]] = {}
     with makes(args) as builds, fleet(args) as agents:
 
@@ -85,13 +86,14 @@ def main(arguments: list[str]) -> int:
             seconds = register(server, args.services, args.nodes, args.connections)
             cpu = server.cpu_s() - cpu
             time.sleep(SETTLE_S)
-            mib = server.memory_kib() / 1024
+            mib = private_mib(server)
+            resident.setdefault(make.label, []).append(server.memory_kib() / 1024)
             status, body = server.request("GET", "/v1/catalog/services")
             assert status == 200 and len(json.loads(body)) == args.services + 1, (status, len(body))
             durations.setdefault(make.label, []).append(seconds)
-            resident.setdefault(make.label, []).append(mib)
+            private.setdefault(make.label, []).append(mib)
             print(f"catalog {make.label:<8} registered in {seconds:6.1f} s, {cpu / args.services * 1e6:5.0f} us of "
-                  f"CPU time each, resident {mib:6.1f} MiB", flush=True)  # fmt: skip
+                  f"CPU time each, private {mib:6.1f} MiB", flush=True)  # fmt: skip
             agents.stop(server)
 
         for number in range(args.rounds):
@@ -102,8 +104,9 @@ def main(arguments: list[str]) -> int:
     within_limits = our_seconds <= limit and memory <= RESIDENT_MIB_MAX
     for label in durations:
         if label != OURS:
-            print(f"catalog ours/{label}: time {our_seconds / statistics.median(durations[label]):.2f}, memory "
-                  f"{memory / statistics.median(resident[label]):.2f}")  # fmt: skip
-    print(f"catalog: {our_seconds:.1f} s (limit {limit:.1f}), {memory:.1f} MiB (limit {RESIDENT_MIB_MAX:.0f}): "
-          f"{'kept' if within_limits else 'missed'}")  # fmt: skip
+            time_ratio = our_seconds / statistics.median(durations[label])
+            memory_ratio = statistics.median(private[OURS]) / statistics.median(private[label])
+            print(f"catalog ours/{label}: time {time_ratio:.2f}, private memory {memory_ratio:.2f}")
+    print(f"catalog: {our_seconds:.1f} s (limit {limit:.1f}), {memory:.1f} MiB resident "
+          f"(limit {RESIDENT_MIB_MAX:.0f}): {'kept' if within_limits else 'missed'}")  # fmt: skip
     return int(not within_limits)

@@ -1,4 +1,4 @@
-"""Measure the resident memory of idle agents, and how much 10,000 blocking reads add to it.
+"""Measure the private memory of idle agents, and how much 10,000 blocking reads add to it.
 
     scripts/bench footprint [--against REV] [--reads 10000] [--seconds 3] [--no-consul]
 
@@ -13,7 +13,7 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from scripts.lib.bench.frame import CONSUL, OURS, Server, count, fleet, makes, parser
+from scripts.lib.bench.frame import CONSUL, OURS, Server, count, fleet, makes, parser, private_mib
 from scripts.lib.bench.rounds import table
 from scripts.lib.bench.watches import allow_connections, dial
 from scripts.lib.bench.ways import CLIENT, FOLLOWER, LEADER, datacenters
@@ -31,10 +31,10 @@ def fill(server: Server) -> None:
     server.transact([{"KV": {"Verb": "set", "Key": key, "Value": "eA=="}} for key in KEYS])
 
 
-async def growth_kib(agents: Sequence[Server], read_count: int) -> list[int]:
-    """Return each agent's memory growth in KiB while `read_count` reads block on the first agent."""
+async def growth_mib(agents: Sequence[Server], read_count: int) -> list[float]:
+    """Return each agent's memory growth in MiB while `read_count` reads block on the first agent."""
     index = int(agents[0].call("GET", f"/v1/kv/{KEYS[-1]}").headers["x-consul-index"])
-    before = [agent.memory_kib() for agent in agents]
+    before = [private_mib(agent) for agent in agents]
     blocked_reads = await dial(agents[0], [(KEYS[number % len(KEYS)], index) for number in range(read_count)])
     try:
         last_cpu_s = 0.0
@@ -44,7 +44,7 @@ async def growth_kib(agents: Sequence[Server], read_count: int) -> list[int]:
                 await asyncio.sleep(REST_S)
         if ended_count := sum(not read.is_waiting for read in blocked_reads):
             print(f"{agents[0].name} ended {ended_count:,} of the {read_count:,} blocking reads early", flush=True)
-        return [agent.memory_kib() - old for agent, old in zip(agents, before, strict=True)]
+        return [private_mib(agent) - old for agent, old in zip(agents, before, strict=True)]
     finally:
         for read in blocked_reads:
             read.transport.abort()
@@ -58,31 +58,29 @@ def main(arguments: list[str]) -> int:
     allow_connections(args.reads)
     extra = [f"-hcl=limits {{ http_max_conns_per_client = {args.reads + 200} }}"]
     forwarded_reads = min(args.reads, FORWARDED_MAX)
-    kib: dict[str, dict[str, int]] = {}
+    mib: dict[str, dict[str, float]] = {}
     with makes(args) as builds, fleet(args) as agents:
         singles = datacenters(agents, builds, 1, fill=fill, extra=extra)
         clusters = datacenters(agents, builds, 3, client=True, fill=fill, extra=extra)
         time.sleep(args.seconds)
         for label, cluster in clusters.items():
             routes = {"leader": LEADER, "follower": FOLLOWER, "client agent": CLIENT}
-            kib[label] = {f"idle {role}": cluster.entry(route).memory_kib() for role, route in routes.items()}
+            mib[label] = {f"idle {role}": private_mib(cluster.entry(route)) for role, route in routes.items()}
         for label, cluster in clusters.items():
             for read_count, targets in (
                 (args.reads, {"a server": singles[label].leader()}),
                 (forwarded_reads, {"a client agent": cluster.entry(CLIENT), "that agent's server": cluster.leader()}),
             ):
-                growths_kib = asyncio.run(growth_kib(list(targets.values()), read_count))
-                for (location, agent), size in zip(targets.items(), growths_kib, strict=True):
-                    kib[label][f"{read_count:,} blocked reads, at {location}"] = size
+                growths_mib = asyncio.run(growth_mib(list(targets.values()), read_count))
+                for (location, agent), size in zip(targets.items(), growths_mib, strict=True):
+                    mib[label][f"{read_count:,} blocked reads, at {location}"] = size
                     agents.stop(agent)
     rows = []
-    for name, our_kib in kib[OURS].items():
+    for name, our_mib in mib[OURS].items():
         excesses = [
-            f"above {label}" for label in kib if label not in (OURS, CONSUL) and our_kib > kib[label][name] * TOLERANCE
+            f"above {label}" for label in mib if label not in (OURS, CONSUL) and our_mib > mib[label][name] * TOLERANCE
         ]
-        rows.append(
-            {"MiB": name, **{label: f"{kib[label][name] / 1024:.1f}" for label in kib}, "missed": "".join(excesses)}
-        )
+        rows.append({"MiB": name, **{label: f"{mib[label][name]:.1f}" for label in mib}, "missed": "".join(excesses)})
     print(f"\n{table(rows)}")
     failure_count = sum(bool(row["missed"]) for row in rows)
     if args.against:

@@ -141,6 +141,19 @@ def side_by_side(found: Sequence[Make], prepare: Callable[[Make], T]) -> dict[st
         return dict(zip((make.label for make in found), threads.map(prepare, found), strict=True))
 
 
+def private_mib(process: AgentProcess) -> float:
+    """Return the memory that a limit must cover. That excludes mapped files, which the kernel can drop.
+
+    Compare this between programs. Resident memory would count the pages of Consul's large executable against it.
+    """
+    return process.memory_kib("RssAnon") / 1024
+
+
+def peak_private_mib(process: AgentProcess) -> float:
+    """Estimate the highest private memory. Linux records only the peak of resident memory, so subtract the files."""
+    return (process.memory_kib("VmHWM") - process.memory_kib("RssFile")) / 1024
+
+
 def git(*arguments: str) -> str:
     """Run a git command in this repository and return its output."""
     done = subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=False)

@@ -1,4 +1,4 @@
-"""Measure a single server's resident memory when idle, after writing keys, and after a restart.
+"""Measure a single server's private memory when idle, after writing keys, and after a restart.
 
 scripts/bench memory [--keys 100000] [--bytes 100] [--against REV]
 """
@@ -10,7 +10,7 @@ import http.client
 import json
 import time
 
-from scripts.lib.bench.frame import HTTP_PORT, OURS, Make, Server, fleet, leader_of, makes, parser, until
+from scripts.lib.bench.frame import HTTP_PORT, OURS, Make, Server, fleet, leader_of, makes, parser, private_mib, until
 
 PER_TXN = 64
 """The maximum number of operations in a transaction."""
@@ -43,18 +43,18 @@ def main(arguments: list[str]) -> int:
 
         def measure(make: Make) -> list[tuple[str, float]]:
             (server,) = agents.cluster(make)
-            rows = [("idle MiB", server.memory_kib() / 1024)]
+            rows = [("idle MiB", private_mib(server))]
             started_at = time.perf_counter()
             fill(server, args.keys, args.bytes)
             rows.append(("fill s", time.perf_counter() - started_at))
-            rows.append((f"with {args.keys} keys MiB", server.memory_kib() / 1024))
+            rows.append((f"with {args.keys} keys MiB", private_mib(server)))
             agents.stop(server)
             started_at = time.perf_counter()
             restarted = agents.restart(server)
             until(lambda: leader_of(restarted) != "", 60, "no leader after the restart")
             until(lambda: restarted.request("GET", "/v1/kv/bench/00/00000000")[0] == 200, 60, "the keys are gone")
             rows.append(("restart until keys load s", time.perf_counter() - started_at))
-            rows.append(("after the restart MiB", restarted.memory_kib() / 1024))
+            rows.append(("after the restart MiB", private_mib(restarted)))
             agents.stop(restarted)
             return rows
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import base64
 import json
-import re
 import ssl
 import time
 from collections import defaultdict
@@ -25,7 +24,7 @@ from statistics import median
 from dnslib import EDNS0, DNSRecord, EDNSOption
 
 from scripts.lib.bench.acl import ask
-from scripts.lib.bench.frame import OURS, Make, Server, count, parser, side_by_side, until
+from scripts.lib.bench.frame import OURS, Make, Server, count, parser, private_mib, side_by_side, until
 from scripts.lib.bench.rounds import table
 from scripts.lib.bench.varied import SETTINGS, BusySite, http
 from scripts.lib.bench.ways import CLIENT
@@ -52,12 +51,6 @@ def cpu_rates(agents: list[Server], seconds: float) -> list[float]:
     starts = [cpu_ms(agent) for agent in agents]
     time.sleep(seconds)
     return [(cpu_ms(agent) - start) / seconds for agent, start in zip(agents, starts, strict=True)]
-
-
-def private_mib(agent: Server) -> float:
-    """Return the memory that a limit must cover. That excludes the program's files, which the kernel can drop."""
-    (kib,) = re.findall(r"RssAnon:\s+(\d+)", Path(f"/proc/{agent.pid}/status").read_text())
-    return int(kib) / 1024
 
 
 def idle(site: BusySite, seconds: float) -> Costs:

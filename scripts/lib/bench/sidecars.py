@@ -20,7 +20,7 @@ from h2.events import DataReceived, StreamEnded
 
 from pyconsul_agent.wire import grpc, xds
 from pyconsul_agent.wire.protobuf import Message, RepeatedNested, Text, bytes_field, number_field
-from scripts.lib.bench.frame import Make, Server, count, fleet, makes, parser
+from scripts.lib.bench.frame import Make, Server, count, fleet, makes, parser, private_mib
 
 GRPC_PORT = 8502
 PATIENCE_S = 120.0
@@ -109,7 +109,7 @@ async def follow(server: Server, client: Server, number: int, changes: int) -> l
         ("last notified, p50 ms", statistics.median(delays) * 1000),
         ("last notified, max ms", max(delays) * 1000),
         ("agent CPU ms each", (client.cpu_s() - used_s) / changes * 1000),
-        ("agent MiB", client.memory_kib() / 1024),
+        ("agent private MiB", private_mib(client)),
     ]
     for protocol in sidecars:
         protocol.transport.abort()

@@ -25,12 +25,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection
-from pathlib import Path
 from statistics import median
 
 from scripts.lib.bench.acl import ask
 from scripts.lib.bench.dns import dnsperf
-from scripts.lib.bench.frame import OURS, Load, Meter, Server, count, parser, side_by_side, wrk
+from scripts.lib.bench.frame import OURS, Load, Meter, Server, count, parser, peak_private_mib, side_by_side, wrk
 from scripts.lib.bench.rounds import alternate, conclude, table
 from scripts.lib.bench.ways import CLIENT
 from scripts.lib.bench.workload import KEYS, RULES, Site, by_hand, secured
@@ -257,12 +256,11 @@ def deploy_rows(sites: dict[str, BusySite], options: argparse.Namespace) -> Iter
 
 
 def memory_row(label: str, site: BusySite) -> dict[str, str]:
-    """Return a table row with the peak resident memory of each agent."""
+    """Return a table row with the peak private memory of each agent."""
     site.sort_agents()
-    row = {"peak MiB": label}
+    row = {"peak private MiB": label}
     for role, agent in zip(("client agent", "leader", "follower 1", "follower 2"), site.agents, strict=True):
-        (kib,) = re.findall(r"VmHWM:\s+(\d+)", Path(f"/proc/{agent.pid}/status").read_text())
-        row[role] = str(int(kib) // 1024)
+        row[role] = f"{peak_private_mib(agent):.0f}"
     return row
 
 

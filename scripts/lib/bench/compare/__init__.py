@@ -24,7 +24,7 @@ from statistics import median
 
 from scripts.lib.bench.compare.protocols import Operation, generate
 from scripts.lib.bench.compare.stores import Consul, Etcd, Store, ZooKeeper
-from scripts.lib.bench.frame import CONSUL, FIRST_ADDRESS, OURS, Load, count, makes, parser, spread
+from scripts.lib.bench.frame import CONSUL, FIRST_ADDRESS, OURS, Load, count, makes, parser, private_mib, spread
 from scripts.lib.bench.rounds import alternate, table
 from tests.support.processes import AgentProcess
 from tests.support.programs import Missing
@@ -116,8 +116,8 @@ def load(store: Store, operation: Operation, at_leader: bool, keys: Iterator[byt
 
 
 def memory_mib(store: Store) -> str:
-    """Return the median resident memory of the servers, in MiB."""
-    return f"{median(server.memory_kib() for server in store.servers) / 1024:.0f}"
+    """Return the median private memory of the servers, in MiB."""
+    return f"{median(map(private_mib, store.servers)):.0f}"
 
 
 def measure_weight(stores: dict[str, Store], cells: Cells) -> None:
@@ -129,7 +129,7 @@ def measure_weight(stores: dict[str, Store], cells: Cells) -> None:
         cells["installed, MiB"][label] = store.installed()
         cells["start to first write, s"][label] = f"{elapsed_s:.1f}"
     time.sleep(REST_S)
-    cells["memory of an idle server, MiB"] = {label: memory_mib(store) for label, store in stores.items()}
+    cells["private memory of an idle server, MiB"] = {label: memory_mib(store) for label, store in stores.items()}
 
 
 def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Namespace) -> None:
@@ -156,7 +156,7 @@ def measure_rates(stores: dict[str, Store], cells: Cells, options: argparse.Name
         cells["what makes a read current"][label] = store.consistency
         fastest = max(loads_by_label[label], key=lambda result: result.rate)
         cells["limit of the generator, requests/s"][label] = f"{round(fastest.requests / fastest.generator_s, -3):,.0f}"
-        cells["memory after the load, MiB"][label] = memory_mib(store)
+        cells["private memory after the load, MiB"][label] = memory_mib(store)
 
 
 def measure_failover(stores: dict[str, Store], cells: Cells, rounds: int) -> None:
