@@ -7,7 +7,14 @@ import subprocess
 
 from tests.support.processes import ROOT
 
-RELEASES = {"0.2.0": "ae7287f", "0.3.0": "5589e9d", "0.4.0": "e87416c", "0.5.0": "ebe8146", "0.6.0": "c814537"}
+RELEASES = {
+    "0.2.0": "ae7287f",
+    "0.3.0": "5589e9d",
+    "0.4.0": "e87416c",
+    "0.5.0": "ebe8146",
+    "0.6.0": "c814537",
+    "0.7.0": "dcf0a94",
+}
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
 
