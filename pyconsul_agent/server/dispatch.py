@@ -40,7 +40,7 @@ from pyconsul_agent.runtime.rpc.retries import LOOKUP_METHODS, LOOKUP_TIMEOUT_S,
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
-from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard
+from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard, Readiness
 from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.server.write_gate import RESTORING_ERROR, TRANSFERRING_ERROR, WriteGate
 from pyconsul_agent.structs.base import Duration, duration
@@ -83,11 +83,7 @@ class _Remote(Record):
 class Dispatcher:
     """Routes calls to this server's endpoints or to other servers.
 
-    * `is_stray`: whether this server may belong to another cluster. Calls that need the leader then fail immediately,
-      so that clients switch to another server. They also do once `write_gate` is closed.
-    * `settled`: False while a restore may still be undone. Not even stale reads see that state (P4). It has no default,
-      because omitting it by mistake would let such reads through.
-    * `is_caught_up`: False while a server replays its log after starting. Until then, stale reads go to the leader.
+    * `write_gate`: once it is closed, calls that need the leader fail immediately, so that clients switch servers.
     * `strip_local_token`: prepares a request for another datacenter.
     * `off`: maps each disabled service to the error for its callers.
     * `admit_large`: authorizes a caller before its large request is decoded.
@@ -99,6 +95,7 @@ class Dispatcher:
         consistency: Consistency,
         forwarder: CallForwarder,
         wait: LeaderWait,
+        readiness: Readiness,
         *,
         guard: EndpointGuard,
         strip_local_token: Callable[[Any], Any] = lambda request: request,
@@ -107,10 +104,6 @@ class Dispatcher:
         datacenter: str,
         primary_datacenter: str = "",
         write_gate: WriteGate | None = None,
-        is_stray: Callable[[], bool] = lambda: False,
-        is_transferring: Callable[[], bool] = lambda: False,
-        settled: Callable[[], bool],
-        is_caught_up: Callable[[], bool] = lambda: True,
         replies: ReplyDecoder | None = None,
         budget: CacheBudget | None = None,
     ) -> None:
@@ -130,10 +123,7 @@ class Dispatcher:
         self._datacenter = datacenter
         self._primary_datacenter = primary_datacenter or datacenter
         self._gate = write_gate or WriteGate()
-        self._is_stray = is_stray
-        self._is_transferring = is_transferring
-        self._is_state_settled = settled
-        self._caught_up = is_caught_up
+        self._readiness = readiness
         self._reply_decoder = replies or ReplyDecoder(AgentMemory())
         self.encoded_replies = EncodedReplies(budget or CacheBudget())
 
@@ -208,8 +198,8 @@ class Dispatcher:
     def can_serve_reads(self, stale: bool) -> bool:
         """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
-            return self._has_state and self._is_state_settled()
-        return self._consistency.is_current() and not (self._gate.is_closed or self._is_stray())
+            return self._has_state and self._readiness.is_settled()
+        return self._consistency.is_current() and not (self._gate.is_closed or self._readiness.is_stray())
 
     def would_wait_for_leader(self, request: object) -> bool:
         """Return whether a read would have to wait for a leader when none is likely to be elected soon."""
@@ -224,13 +214,13 @@ class Dispatcher:
 
     def forwards_reads(self) -> bool:
         """Return whether default reads must be forwarded to another server."""
-        return not self._leadership.is_leader and not (self._gate.is_closed or self._is_stray())
+        return not self._leadership.is_leader and not (self._gate.is_closed or self._readiness.is_stray())
 
     def can_serve_writes(self) -> bool:
         """Return whether a write for this datacenter would be proposed here."""
         if self._gate.is_closed or self._gate.hold_reasons:
             return False
-        return self._leadership.is_leader and not (self._is_stray() or self._is_transferring())
+        return self._leadership.is_leader and not (self._readiness.is_stray() or self._readiness.is_transferring())
 
     async def prove(self) -> None:
         """Confirm with a quorum that this server is the leader, and wait until it has caught up. Raises RPCError."""
@@ -315,7 +305,7 @@ class Dispatcher:
         if is_stale and self._has_state:
             # A restore replaces the local state before it is committed. If the leader then fails, the restore is
             # undone, and a read served in between would have returned data that the cluster never had.
-            if not self._is_state_settled():
+            if not self._readiness.is_settled():
                 await self._wait_until_settled()
             await self._consistency.verify_before_read(request)
             return self._with_meta(method, await endpoint.run(request))
@@ -328,13 +318,15 @@ class Dispatcher:
     @property
     def _has_state(self) -> bool:
         """Whether there is a state to serve stale reads from. compat: Consul only requires contact with a leader."""
-        return (self._leadership.is_leader or self._leadership.last_contact_s is not None) and self._caught_up()
+        return (
+            self._leadership.is_leader or self._leadership.last_contact_s is not None
+        ) and self._readiness.is_caught_up()
 
     async def _wait_until_settled(self) -> None:
         """Wait until a restore is committed or undone. Raises RPCError after the hold timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._leader_wait.timeout_s
-        while not self._is_state_settled():
+        while not self._readiness.is_settled():
             if loop.time() >= deadline:
                 raise RPCError(RESTORING_ERROR)
             await self._leader_wait.pause(self._leader_wait.notifier.version)
@@ -367,7 +359,7 @@ class Dispatcher:
         """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
         retries = Retries(request, asyncio.get_running_loop().time())
         while True:
-            if self._gate.is_closed or self._is_stray():
+            if self._gate.is_closed or self._readiness.is_stray():
                 raise NoLeader
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.
@@ -421,7 +413,7 @@ class Dispatcher:
         # The previous leader may have acknowledged a write that this one has in its log but has not applied yet. A read
         # now would miss it. So even a default read waits for the new leader's barrier, which takes milliseconds if
         # there is a quorum.
-        if not (consistency.ready() or (request.allow_stale and self._caught_up())):
+        if not (consistency.ready() or (request.allow_stale and self._readiness.is_caught_up())):
             raise NotProven
         try:
             reply = await endpoint.run(request)
@@ -436,7 +428,7 @@ class Dispatcher:
     async def _run_write(self, endpoint: Endpoint, request: Any) -> Any:
         """Run a write, or raise Retryable if it must wait for routine work."""
         gate = self._gate
-        if gate.hold_reasons or self._is_transferring():
+        if gate.hold_reasons or self._readiness.is_transferring():
             # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
             # that makes several log entries could lose leadership after the first, and could then not be repeated.
             raise Retryable(gate.hold_reasons[0] if gate.hold_reasons else TRANSFERRING_ERROR)

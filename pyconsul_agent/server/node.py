@@ -16,7 +16,6 @@ from pyconsul_agent.env.shortcuts import has_shortcuts
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
@@ -53,6 +52,7 @@ from pyconsul_agent.server.peering.switch import PeeringSwitch
 from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
 from pyconsul_agent.server.quota.enforcement import Quota
+from pyconsul_agent.server.readiness import ServerReadiness
 from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.restore_record import RestoreRecord
 from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
@@ -96,12 +96,12 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         )
         self._core = core
         self._log = log
-        self._is_new_founder = False
         self._stopped = False
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
         self._state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
+        self._readiness = ServerReadiness(core.raft, self._state_watch)
         session_timers = SessionTimers()
         self._autopilot = make_autopilot(core, is_enrolled=enrolling is not None)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
@@ -208,6 +208,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             consistency,
             self._forwarder,
             self._leader_wait,
+            self._readiness,
             guard=access.guard,
             strip_local_token=access.strip_local_token,
             admit_large=access.admit_large,
@@ -215,12 +216,8 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             datacenter=config.datacenter,
             primary_datacenter=config.primary_datacenter,
             write_gate=core.write_gate,
-            is_stray=lambda: core.raft.is_stray or self._may_be_stray(),
-            settled=lambda: core.raft.settled,
-            is_caught_up=lambda: core.raft.has_caught_up and self._state_watch.is_usable(),
             replies=core.pool.decoder,
             budget=core.env.memory.caches,
-            is_transferring=lambda: core.raft.is_transferring,
         )
 
     def _make_gauges(self, core: Core, session_timers: SessionTimers) -> ServerGauges:
@@ -312,7 +309,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self.tokens,
             datacenter=config.datacenter,
             call=self._service.call,
-            is_settled=lambda: core.raft.settled and core.raft.has_caught_up and self._state_watch.is_usable(),
+            is_settled=lambda: self._readiness.is_settled() and self._readiness.is_caught_up(),
             leader_address=lambda: core.raft.leader_address,
         )
         certificates = None
@@ -403,23 +400,12 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._leader.leadership(True, self._raft.term)
         # Bootstrap last, so that a lone server sees itself as a gossip member before it elects itself.
         if await bootstrap_alone(self._raft, self._config):
-            self._is_new_founder = True
+            self._readiness.is_new_founder = True
             self._tasks.start(self._clear_founder_flag(), "new founder")
 
     async def _clear_founder_flag(self) -> None:
         await sleep(NEW_FOUNDER_PERIOD_S)
-        self._is_new_founder = False
-
-    def _may_be_stray(self) -> bool:
-        """Return whether this server has just created a cluster and has seen a server from another one.
-
-        It is then most likely that cluster's first server with a wiped disk, and the client agents still call it. It
-        steps aside when the others next contact it, and anything that it acknowledged until then would be lost.
-        A cluster of several voters never steps aside (`raft.identity`).
-        """
-        if not self._is_new_founder or not self._raft.foreign_servers():
-            return False
-        return len(voters(self._raft.configuration()[0])) == 1
+        self._readiness.is_new_founder = False
 
     async def wait_restored(self) -> None:
         """Wait until the state from disk has been restored."""

@@ -69,6 +69,22 @@ class Proposer(Protocol):
         """Wait until all previously committed entries have been applied on this server. Raises RaftError."""
 
 
+class Readiness(Protocol):
+    """What a server must know about itself before it serves a call."""
+
+    def is_stray(self) -> bool:
+        """Return whether this server may belong to another cluster. It then refuses calls that need the leader."""
+
+    def is_settled(self) -> bool:
+        """Return False while a restore may still be undone. Not even stale reads see that state (P4)."""
+
+    def is_caught_up(self) -> bool:
+        """Return False while the state lags, as during the replay after a start. Stale reads then go to the leader."""
+
+    def is_transferring(self) -> bool:
+        """Return whether leadership is being transferred. Writes wait in the meantime."""
+
+
 class Leadership(Protocol):
     """This server's view of who the leader is."""
 

@@ -36,7 +36,7 @@ ReplyT = TypeVar("ReplyT")
 class Streaming:
     """Serves gRPC connections (first byte 8).
 
-    See `dispatch.Dispatcher` for `is_settled`. `call` makes operators' RPCs.
+    See `protocols.Readiness` for `is_settled`. `call` makes operators' RPCs.
     """
 
     def __init__(

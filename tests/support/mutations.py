@@ -200,7 +200,7 @@ MUTANTS = (
     Mutant("lease_kept_across_a_change_of_voters", "raft/lease.py", " or configuration is not s.latest", ""),
     Mutant("lease_survives_a_transfer", "raft/lease.py", "if s.lease_void or s.transfer is not None or", "if"),
     Mutant("verified_by_heartbeats_of_before", "raft/lease.py", "(s.pending_verifications[0][1] < quorum_ack or _is_only_voter(s))", "(quorum_ack > 0 or _is_only_voter(s))"),
-    Mutant("reads_before_the_barrier", "server/dispatch.py", "        if not (consistency.ready() or (request.allow_stale and self._caught_up())):\n            raise NotProven\n", "", "server"),
+    Mutant("reads_before_the_barrier", "server/dispatch.py", "        if not (consistency.ready() or (request.allow_stale and self._readiness.is_caught_up())):\n            raise NotProven\n", "", "server"),
     Mutant("lease_not_asked_after_the_answer", "server/consistency.py", "return self.ready() and self.leadership.lease_valid", "return self.ready()", "server"),
     Mutant("barrier_not_asked_after_the_answer", "server/consistency.py", "return self.ready() and self.leadership.lease_valid", "return self.leadership.lease_valid", "server"),
     Mutant("own_reads_not_proven", "server/dispatch.py", "                if not self._consistency.is_current():\n                    await self._consistency.confirm()\n", "", "server"),

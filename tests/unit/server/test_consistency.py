@@ -20,6 +20,7 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET, KVS_LIST, OPERATOR_SERVER_HEALTH, TXN_READ
 from pyconsul_agent.structs.requests import DCSpecificRequest, KeyRequest, TxnReadRequest
 from tests.support.memory_net import run
+from tests.unit.server.readiness_support import Ready
 
 
 class Leadership:
@@ -55,9 +56,9 @@ class Server:
             consistency,
             None,
             wait,
+            Ready(),
             guard=unguarded_handler,
             datacenter="dc1",
-            settled=lambda: True,
         )
         self.put(5)
 

@@ -34,6 +34,7 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.wire import msgpack
 from tests.support.memory_net import run
+from tests.unit.server.readiness_support import Ready
 
 PEER = ("127.0.0.2", 40000)
 
@@ -119,9 +120,10 @@ class Server:
             Consistency(leadership, ready, self.wait),
             self.forwards,
             self.wait,
+            Ready(),
             guard=unguarded_handler,
             datacenter="dc1",
-            **{"settled": lambda: True} | options,
+            **options,
         )
 
     def endpoint(self, method, reply):
