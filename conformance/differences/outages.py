@@ -48,7 +48,7 @@ def configuration(name: str, addresses: Mapping[str, str]) -> dict[str, Any]:
     """Return an agent's configuration. All timeouts are the defaults."""
     lan_addresses = [addresses[server] for server in SERVERS]
     common = {"datacenter": DATACENTER, "retry_interval": "1s", "disable_update_check": True}
-    if name == CLIENT:
+    if name.startswith("client"):
         return common | {"retry_join": lan_addresses}
     common |= {"server": True, "ports": {"dns": 8600, "grpc_tls": -1}, "retry_interval_wan": "1s"}
     if name == REMOTE_SERVER:
@@ -73,10 +73,10 @@ class Machines(Protocol):
     async def start(self, name: str) -> None: ...
 
     async def stop(self, name: str) -> None:
-        """Send SIGTERM, and wait for the exit."""
+        """Send SIGTERM, and wait for the exit. The address is then silent until `start`."""
 
     async def leave(self, name: str) -> None:
-        """Leave the cluster, and wait for the exit."""
+        """Leave the cluster, and wait for the exit. The address is then silent until `start`."""
 
     async def crash(self, name: str) -> None: ...
     def pause(self, name: str) -> None: ...

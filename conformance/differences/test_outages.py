@@ -31,7 +31,7 @@ def assert_as_promised(event, outcome):
     assert outcome.late_responses == [] or event.endswith("pauses"), event
 
 
-def simulate(seed, events):
+def simulate(seed, events, agent_count):
     async def whole(machines):
         scenario = Scenario(machines.site, pause_s=1.0, burst_pause_s=0.05)
         async with scenario.running(AGENTS):
@@ -41,12 +41,22 @@ def simulate(seed, events):
         return outcomes
 
     with World(seed) as world:
-        return world.run(whole(SimulatedMachines(world)))
+        return world.run(whole(SimulatedMachines(world, agent_count)))
 
 
 @pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=10))
 def test_applications_notice_only_what_is_promised(seed):
-    for event, outcome in simulate(seed, EVENTS).items():
+    assert_all_as_promised(seed, 4)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("agent_count", [12, 50])
+def test_applications_in_larger_clusters_notice_only_what_is_promised(agent_count):
+    assert_all_as_promised(1, agent_count)
+
+
+def assert_all_as_promised(seed, agent_count):
+    for event, outcome in simulate(seed, EVENTS, agent_count).items():
         assert_as_promised(event, outcome)
         slowest_s = max(outcome.slowest_request_s, outcome.slowest_change_s)
         assert slowest_s < (ELECTION_S + 1 if event.endswith("pauses") else 1.0), event

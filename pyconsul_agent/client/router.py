@@ -7,6 +7,7 @@ Calls that only the leader can serve go to the server chosen by `leader_hint`, a
 from __future__ import annotations
 
 import asyncio
+import math
 import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
@@ -35,7 +36,7 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
-from pyconsul_agent.runtime.rpc.retries import Retries, is_interruption
+from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
@@ -82,6 +83,8 @@ class Router:
         self.probable_leader = self._leader_hint.server
         """Returns the server for a call that only the leader can serve."""
         self._tasks = TaskOwner(log)
+        self._timed_out_at = -math.inf
+        pool.on_server_stopped = self._try_last
         self.lacks_leader = False
         """Whether a call has timed out waiting for a leader, and no reply has reported one since."""
 
@@ -123,9 +126,20 @@ class Router:
         """
         previous = self._leader_hint.last_known
         if previous is not None and previous.name != name:
-            self._leader_hint.drop(previous)
-            self._list.deprioritize(previous)
+            self._try_last(previous)
             self._pool.abort_if_silent(endpoint(previous.host, previous.port))
+
+    def _try_last(self, server: ServerAddress) -> None:
+        self._leader_hint.drop(server)
+        self._list.deprioritize(server)
+
+    async def _reach(self, preferred: ServerAddress, excluded: tuple[ServerAddress, ...] = ()) -> ServerAddress:
+        """Connect to a server, or to another one if it is silent. Raises Unsent with the preferred server's error."""
+        others = [server for server in self._list.servers if server != preferred and server not in excluded]
+        server = await self._pool.reach([preferred, *others])
+        if server != preferred:
+            self._try_last(preferred)
+        return server
 
     async def _ask_leader(self, server: ServerAddress) -> str:
         return await self._pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter=server.datacenter))
@@ -173,8 +187,11 @@ class Router:
             self._count_call()
             if retries is not None:
                 request = retries.next_request()
+            timeout_s = 0.0 if wait_for_leader else self._lookup_timeout_s(method.name, request)
             try:
-                reply = await self._pool.call(server, method, request)
+                if self._pool.open_session(server) is None:
+                    server = await self._reach(server, skipped_servers)
+                reply = await self._pool.call(server, method, request, timeout_s)
                 if self.lacks_leader and getattr(reply, "known_leader", False):
                     self.lacks_leader = False
                 return reply
@@ -185,6 +202,8 @@ class Router:
                     unreached_servers = ()
                 elapsed_s = retries.waited_s
                 can_retry = self._note_failure(server, error, elapsed_s, is_read=method.is_repeatable)
+                if timeout_s and has_code(error, ErrorCode.IO_TIMEOUT):
+                    continue
                 if method.is_ours and isinstance(error, UnknownMethod):
                     skipped_servers += (server,)
                     if self._first_server_except(skipped_servers):
@@ -203,6 +222,16 @@ class Router:
                 if not can_retry:
                     raise
             await sleep(self._random.uniform(0.0, self._hold_timeout_s / JITTER_FRACTION))
+
+    def _lookup_timeout_s(self, method_name: str, request: object) -> float:
+        """Return after how long a DNS lookup moves to another server, or 0 if it stays.
+
+        It stays right after a timeout, here or on the fast path, so that slow servers can still respond.
+        """
+        has_just_moved = self._clock.monotonic() - self._timed_out_at < LOOKUP_TIMEOUT_S
+        if has_just_moved or len(self._list) < 2 or not is_lookup(method_name, request):
+            return 0.0
+        return LOOKUP_TIMEOUT_S
 
     def first(self) -> ServerAddress | None:
         """Return the server to call now."""
@@ -223,6 +252,8 @@ class Router:
     def _note_failure(self, server: ServerAddress, error: RPCError, elapsed_s: float, *, is_read: bool) -> bool:
         """Move away from a server, and return whether to retry a call that has waited `elapsed_s` for a server."""
         self._list.mark_failed(server)
+        if has_code(error, ErrorCode.IO_TIMEOUT):
+            self._timed_out_at = self._clock.monotonic()
         if _is_own_connection_lost(error) or isinstance(error, ServerStopping):
             self._list.deprioritize(server)
         if _is_server_specific(error):
@@ -243,6 +274,7 @@ class Router:
             raise NoServers
         self._count_call()
         try:
+            server = await self._reach(server)
             return await send_request(server, request, archive)
         except ConsulError as error:
             self._list.mark_failed(server)

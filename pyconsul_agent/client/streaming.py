@@ -47,8 +47,11 @@ class StreamingClient:
         has_received = False
         if not self._servers():
             raise NoServers
-        for server in self._candidate_servers():
+        candidates = self._candidate_servers()
+        while candidates:
+            server = candidates[0]
             try:
+                server = await self._connections().reach(candidates)
                 async with aclosing(self._subscribe_at(server, request)) as messages:
                     async for message in messages:
                         has_received = True
@@ -64,6 +67,7 @@ class StreamingClient:
                     raise  # the caller resubscribes from the last index that it received
                 failure = error
                 self._log.debug("subscription lost", server=str(server), error=str(error))
+            candidates.remove(server)
         raise failure or NotOffered("no server offers gRPC")
 
     async def transfer_leader(self, rpc_call: Awaitable[object], request: TransferLeaderRequest) -> None:

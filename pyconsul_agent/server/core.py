@@ -109,6 +109,7 @@ def make_core(
     pool = RPCPool(
         dialer, env.clock, log.named("pool"), call_timeout_s=call_timeout_for(config.query_max_s), memory=env.memory
     )
+    pool.on_server_stopped = directory.failed
     agreed_time = AgreedTime(env.clock, lambda: server_clock_offsets(lan), log)
     ask = partial(_ask_journal_head, directory, pool)
     return Core(

@@ -126,12 +126,14 @@ class ServerDirectory:
         remote_names = sorted(name for name in self._wan if name != self._datacenter)
         return [self._datacenter, *remote_names]
 
-    def route(self, datacenter: str) -> ServerAddress | None:
-        """Return the server to call next in the datacenter, or None if no other server is alive there."""
-        for info in self._wan.get(datacenter, ()):
-            if info.status in ALIVE_STATUSES and (info.short_name, datacenter) != (self._own_name, self._datacenter):
-                return _server_address(info)
-        return None
+    def routes(self, datacenter: str) -> list[ServerAddress]:
+        """Return the other live servers in the datacenter, in the order to try them."""
+        own_identity = (self._own_name, self._datacenter)
+        return [
+            _server_address(info)
+            for info in self._wan.get(datacenter, ())
+            if info.status in ALIVE_STATUSES and (info.short_name, datacenter) != own_identity
+        ]
 
     def failed(self, server: ServerAddress) -> None:
         """Move a server to the end of its datacenter's list after a failed call, so that another is tried next."""

@@ -36,7 +36,7 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
-from pyconsul_agent.runtime.rpc.retries import LOOKUP_METHODS, LOOKUP_TIMEOUT_S, Retries, is_interruption
+from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
@@ -338,8 +338,8 @@ class Dispatcher:
         """
         retries = Retries(request, asyncio.get_running_loop().time())
         datacenter = request.datacenter
-        is_lookup = method.name in LOOKUP_METHODS and request.allow_stale and not request.min_query_index
-        timeout_s = LOOKUP_TIMEOUT_S if is_lookup and self._forwarder.server_count(datacenter) > 1 else 0.0
+        has_alternative = self._forwarder.server_count(datacenter) > 1
+        timeout_s = LOOKUP_TIMEOUT_S if has_alternative and is_lookup(method.name, request) else 0.0
         failure_count = 0
         while True:
             try:

@@ -6,11 +6,14 @@ through `ServerLookup`, which is fed by gossip.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sized
+from collections.abc import Awaitable, Callable, Sequence, Sized
+from contextlib import suppress
 from typing import Protocol
 
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.shared_dials import HEAD_START_S
 from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.methods import METHODS
 from pyconsul_agent.wire import netrpc
@@ -33,11 +36,32 @@ class ServerLookup(Protocol):
     def servers_in(self, datacenter: str) -> Sized:
         """Return the servers in another datacenter that have not left."""
 
-    def route(self, datacenter: str) -> ServerAddress | None:
-        """Return the server to call next in the datacenter, or None if none is alive."""
+    def routes(self, datacenter: str) -> Sequence[ServerAddress]:
+        """Return the live servers in the datacenter, in the order to try them."""
 
     def failed(self, server: ServerAddress) -> None:
         """Record that a call to the server failed, so that the next call goes to another one."""
+
+
+Reach = Callable[[Sequence[ServerAddress]], Awaitable[ServerAddress]]
+"""The `reach` method of a connection pool."""
+
+
+async def reach_datacenter(servers: ServerLookup, datacenter: str, reach: Reach) -> ServerAddress:
+    """Connect to a server in another datacenter, and return it. Raises NoPathToDatacenter or RPCError."""
+    candidates = servers.routes(datacenter)
+    if not candidates:
+        if servers.has_datacenter(datacenter):
+            raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
+        raise NoPathToDatacenter
+    try:
+        server = await reach(candidates)
+    except RPCError:
+        servers.failed(candidates[0])
+        raise
+    if server != candidates[0]:
+        servers.failed(candidates[0])
+    return server
 
 
 class LeaderNotTracked(RPCError):
@@ -87,15 +111,22 @@ class Forwarder:
         server = self._servers.server_at(address)
         if server is None:
             raise LeaderNotTracked
+        if self._pool.open_session(server) is None:
+            await self._reach_leader(server, address)
         return await self._pool.call_raw(server, name, body, is_shared=name in SHAREABLE_METHODS)
+
+    async def _reach_leader(self, server: ServerAddress, address: str) -> None:
+        """Wait for a connection while the server still leads. A dial to a stopped machine outlasts an election."""
+        while self._leadership.leader_address == address:
+            with suppress(TimeoutError):
+                async with timeout(HEAD_START_S):
+                    await self._pool.reach([server])
+                return
+        raise NoLeader
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes, timeout_s: float = 0.0) -> bytes:
         """Forward a call to one server in the datacenter, without retrying. Raises NoPathToDatacenter or RPCError."""
-        server = self._servers.route(datacenter)
-        if server is None:
-            if self._servers.has_datacenter(datacenter):
-                raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
-            raise NoPathToDatacenter
+        server = await reach_datacenter(self._servers, datacenter, self._pool.reach)
         self._on_cross_dc_call(datacenter)
         try:
             return await self._pool.call_raw(server, name, body, timeout_s, is_shared=name in SHAREABLE_METHODS)

@@ -279,6 +279,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             core.raft,
             core.directory,
             lambda server, request, archive: call_snapshot(core.dialer, log, server, request, archive),
+            reach=core.pool.reach,
             datacenter=core.config.datacenter,
             worker=env.blocking.worker("snapshot archives"),
             wall_ns=env.clock.wall_ns,

@@ -17,7 +17,6 @@ from pyconsul_agent.errors import (
     DecodeError,
     NetError,
     NoLeader,
-    NoPathToDatacenter,
     RaftError,
     RPCError,
     StateTooLarge,
@@ -25,7 +24,7 @@ from pyconsul_agent.errors import (
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.server.forward import ServerLookup
+from pyconsul_agent.server.forward import Reach, ServerLookup, reach_datacenter
 from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.server.quota.oversized import snapshot_too_large
 from pyconsul_agent.server.write_gate import RESTORING_ERROR, WriteGate
@@ -36,7 +35,6 @@ from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStream, SnapshotAnswer, empty_archive
 from pyconsul_agent.telemetry.log_limits import OnceLog
-from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 
 CHUNK_BYTES = 64 * 1024
@@ -86,6 +84,7 @@ class Snapshots:
         servers: ServerLookup,
         remote: RemoteSnapshotCall,
         *,
+        reach: Reach,
         datacenter: str,
         worker: Worker,
         wall_ns: Callable[[], int],
@@ -109,6 +108,7 @@ class Snapshots:
         self._leadership = leadership
         self._servers = servers
         self._call_remote = remote
+        self._reach = reach
         self._datacenter = datacenter
         self._worker = worker
         self._wall_ns = wall_ns
@@ -138,11 +138,7 @@ class Snapshots:
         raise RPCError(f"unrecognized snapshot op {go_quote_character(request.op)}")
 
     async def _forward(self, request: SnapshotRequest, archive: Archive) -> SnapshotAnswer:
-        server = self._servers.route(request.datacenter)
-        if server is None:
-            if self._servers.has_datacenter(request.datacenter):
-                raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
-            raise NoPathToDatacenter
+        server = await reach_datacenter(self._servers, request.datacenter, self._reach)
         try:
             return await self._call_server(server, request, archive)
         except ConsulError:

@@ -14,16 +14,16 @@ from typing import TYPE_CHECKING, TypeVar
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.errors import NoPathToDatacenter, RPCError, UnknownMethod
+from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.server.feeds import Feeds
-from pyconsul_agent.server.forward import ServerLookup
+from pyconsul_agent.server.forward import ServerLookup, reach_datacenter
 from pyconsul_agent.server.protocols import RemoteCaller
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
-from pyconsul_agent.wire import netrpc, subscribe
+from pyconsul_agent.wire import subscribe
 
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
@@ -122,11 +122,7 @@ class Streaming:
 
     async def _forward_subscription(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """Forward the subscription to a server in the requested datacenter, and yield its messages. Raises RPCError."""
-        server = self._servers.route(request.datacenter)
-        if server is None:
-            if self._servers.has_datacenter(request.datacenter):
-                raise RPCError(netrpc.REMOTE_DATACENTER_UNREACHABLE)
-            raise NoPathToDatacenter
+        server = await reach_datacenter(self._servers, request.datacenter, self._connections().reach)
         try:
             async with aclosing(
                 self._connections().call(server, subscribe.PATH, subscribe.REQUEST.encode(request))

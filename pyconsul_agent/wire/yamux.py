@@ -130,6 +130,11 @@ class Session:
         """
         return self._end_reason is None and not self._received_go_away
 
+    @property
+    def has_received_go_away(self) -> bool:
+        """Whether the peer has announced that it is closing the session."""
+        return self._received_go_away
+
     def open(self, initial_data: bytes, now: float) -> int:
         """Open a stream and send `initial_data`, which must not be empty (see the module docstring).
 

@@ -29,6 +29,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
+from pyconsul_agent.runtime.rpc.shared_dials import SharedDials
 from pyconsul_agent.wire import grpc
 from pyconsul_agent.wire.grpc import GRPCError, MessageSplitter, NotOffered, Status
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -49,8 +50,9 @@ class GRPCPool:
         self._clock = clock
         self._log = log
         self._connections: dict[ServerAddress, _Connection] = {}
-        self._dial_locks: dict[ServerAddress, asyncio.Lock] = {}
+        self._turn = asyncio.Lock()
         self._tasks = TaskOwner(log)
+        self._dials = SharedDials(self._dial, self._open_connection, self._tasks)
         self._closed = False
 
     @property
@@ -75,6 +77,14 @@ class GRPCPool:
         finally:
             await connection.end(call)
 
+    async def reach(self, servers: Sequence[ServerAddress]) -> ServerAddress:
+        """Return the first server once it is connected or, if it is silent, another one that is.
+
+        Raises the first server's GRPCError or NotOffered.
+        """
+        server, _ = await self._connect(servers)
+        return server
+
     def has_calls(self, server: ServerAddress) -> bool:
         """Return whether any call to this server is in progress."""
         connection = self._connections.get(server)
@@ -98,22 +108,27 @@ class GRPCPool:
         That keeps the loop responsive when thousands of subscriptions move to another server, because `h2` counts all
         open streams for each new one.
         """
-        async with self._dial_locks.setdefault(server, asyncio.Lock()):
+        _, connection = await self._connect([server])
+        async with self._turn:
             await sleep(0)
-            connection = self._connections.get(server)
-            if connection is None or not connection.usable:
-                connection = await self._dial(server)
         return connection
 
-    async def _dial(self, server: ServerAddress) -> _Connection:
+    def _open_connection(self, server: ServerAddress) -> _Connection | None:
+        connection = self._connections.get(server)
+        if connection is not None and connection.usable and connection.http.settings_received.is_set():
+            return connection
+        return None
+
+    async def _connect(self, servers: Sequence[ServerAddress]) -> tuple[ServerAddress, _Connection]:
         if self._closed:
             raise GRPCError(Status.UNAVAILABLE, "connections are shut down")
         try:
-            reader, writer = await self._dialer.open(
-                FirstByte.GRPC, server.host, server.port, datacenter=server.datacenter
-            )
+            return await self._dials.connect(servers)
         except NetError as error:
             raise GRPCError(Status.UNAVAILABLE, str(error)) from error
+
+    async def _dial(self, server: ServerAddress) -> _Connection:
+        reader, writer = await self._dialer.open(FirstByte.GRPC, server.host, server.port, datacenter=server.datacenter)
         connection = _Connection(reader, writer, self._clock)
         self._connections[server] = connection
         task = self._tasks.start_task(self._run(server, connection), f"grpc {server}")

@@ -7,6 +7,7 @@ The pool calls the server that it is given. `client.router` and `server.dispatch
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
@@ -16,12 +17,13 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConnectionLost, Disconnected, NetError, RPCError, as_rpc_error
+from pyconsul_agent.errors import Disconnected, NetError, RPCError, as_rpc_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
+from pyconsul_agent.runtime.rpc.shared_dials import SharedDials
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
@@ -88,8 +90,10 @@ class RPCPool:
         self.nonblocking_timeout_s = 0.0
         """If positive, the timeout of a `call` that is not a blocking query."""
         self._sessions: dict[ServerAddress, ServerSession] = {}
-        self._pending_dials: dict[ServerAddress, asyncio.Future[ServerSession]] = {}
         self._tasks = TaskOwner(log)
+        self._dials = SharedDials(self._dial, self.open_session, self._tasks)
+        self.on_server_stopped: Callable[[ServerAddress], None] = lambda server: None
+        """Called when a server has announced its stop and closed its session."""
         self._reaping = False
         self._memory = memory or AgentMemory()
         self.decoder = ReplyDecoder(self._memory)
@@ -105,11 +109,16 @@ class RPCPool:
         """The number of open sessions."""
         return len(self._sessions)
 
-    async def call(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
-        """Call a method on one server. The reply may be shared with other callers. Raises RPCError."""
+    async def call(
+        self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float = 0.0
+    ) -> ReplyT:
+        """Call a method on one server. The reply may be shared with other callers. Raises RPCError.
+
+        A positive `timeout_s` replaces `nonblocking_timeout_s`.
+        """
         min_query_index = getattr(request, "min_query_index", 0)
         body = msgpack.encode(request)
-        timeout_s = self.nonblocking_timeout_s
+        timeout_s = timeout_s or self.nonblocking_timeout_s
         if min_query_index:
             wait = getattr(request, "max_query_time", WAIT_MAX)
             timeout_s = call_timeout_for(seconds(wait)) if wait > WAIT_MAX else 0.0
@@ -123,7 +132,9 @@ class RPCPool:
 
         If `is_shared`, equal calls in the same loop iteration are sent as one.
         """
-        session = self.open_session(server) or await self._open_session(server)
+        session = self.open_session(server)
+        if session is None:
+            _, session = await self._connect([server])
         pending: PendingResult[bytes | RPCError] = PendingResult(session.loop)
         timeout_s = timeout_s if timeout_s > 0 else self.call_timeout_s
         call = session.call(method_name, body, timeout_s, pending.set, shared=is_shared)
@@ -147,6 +158,14 @@ class RPCPool:
             if refusal := await self._dialer.refusal(server.host, server.port, server.datacenter):
                 raise RPCError(refusal) from None
             raise
+
+    async def reach(self, servers: Sequence[ServerAddress]) -> ServerAddress:
+        """Return the first server once it is connected or, if it is silent, another one that is.
+
+        Raises Unsent with the first server's error.
+        """
+        server, _ = await self._connect(servers)
+        return server
 
     def open_session(self, server: ServerAddress) -> ServerSession | None:
         """Return the session to `server` if it is already open, or else None."""
@@ -187,55 +206,34 @@ class RPCPool:
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
-    async def _open_session(self, server: ServerAddress) -> ServerSession:
-        """Connect to `server` and return the session. Concurrent callers share one connection attempt."""
+    async def _connect(self, servers: Sequence[ServerAddress]) -> tuple[ServerAddress, ServerSession]:
         if self._closed:
             raise RPCError(netrpc.dial_error_text("rpc error: conn pool is shut down"))
-        dial_future = self._pending_dials.get(server)
-        if dial_future is None:
-            dial_future = self._pending_dials[server] = asyncio.get_running_loop().create_future()
-            dial_future.add_done_callback(lambda future: future.cancelled() or future.exception())
-            task = self._tasks.start_task(self._dial(server, dial_future), f"dial {server}")
-            task.add_done_callback(lambda _: self._on_dial_done(server, dial_future))
         try:
-            # If one caller is cancelled while the dial is in progress, the others must still get the session.
-            # `asyncio.shield` is unsuitable: Python 3.14 logs a traceback if the dial fails after such a cancellation.
-            if not dial_future.done():
-                await asyncio.wait([dial_future])
-            return dial_future.result()
+            return await self._dials.connect(servers)
         except NetError as error:
             raise RPCError(netrpc.dial_error_text(str(error))) from error
 
-    async def _dial(self, server: ServerAddress, dial_future: asyncio.Future[ServerSession]) -> None:
-        try:
-            reader, writer = await self._dialer.open(
-                FirstByte.YAMUX, server.host, server.port, datacenter=server.datacenter, kind=DirectReader
-            )
-            connection = MuxConnection(reader, writer, is_client=True, clock=self._clock)
-            session = ServerSession(connection, self._clock, self._idle_streams_max, self._memory.large_reads)
-            self._sessions[server] = session
-            task = self._tasks.start_task(self._run(server, session), f"session {server}")
-            task.add_done_callback(lambda _: session.abort())
-            if not self._reaping:
-                self._reaping = True
-                self._tasks.start(self._reap(), "reap sessions")
-            dial_future.set_result(session)
-        except NetError as error:
-            dial_future.set_exception(error)
-
-    def _on_dial_done(self, server: ServerAddress, dial_future: asyncio.Future[ServerSession]) -> None:
-        """Clean up after a dial.
-
-        This is a callback, because a task cancelled before it starts never runs its `finally`.
-        """
-        del self._pending_dials[server]
-        if not dial_future.done():
-            dial_future.set_exception(ConnectionLost("conn pool is shut down"))
+    async def _dial(self, server: ServerAddress) -> ServerSession:
+        reader, writer = await self._dialer.open(
+            FirstByte.YAMUX, server.host, server.port, datacenter=server.datacenter, kind=DirectReader
+        )
+        connection = MuxConnection(reader, writer, is_client=True, clock=self._clock)
+        session = ServerSession(connection, self._clock, self._idle_streams_max, self._memory.large_reads)
+        self._sessions[server] = session
+        task = self._tasks.start_task(self._run(server, session), f"session {server}")
+        task.add_done_callback(lambda _: session.abort())
+        if not self._reaping:
+            self._reaping = True
+            self._tasks.start(self._reap(), "reap sessions")
+        return session
 
     async def _run(self, server: ServerAddress, session: ServerSession) -> None:
         try:
             reason = await session.connection.run()
             self._log.debug("RPC session over", server=str(server), reason=reason)
+            if session.connection.session.has_received_go_away:
+                self.on_server_stopped(server)
         finally:
             # A retired session keeps running until its last call ends. A new one may have replaced it by then.
             if self._sessions.get(server) is session:

@@ -26,6 +26,13 @@ It needs no leader, so its server has probably lost power or is paused. DNS clie
 """
 
 
+def is_lookup(method_name: str, request: object) -> bool:
+    """Return whether `LOOKUP_TIMEOUT_S` applies to a call."""
+    if method_name not in LOOKUP_METHODS or not isinstance(request, QueryOptions):
+        return False
+    return request.allow_stale and not request.min_query_index
+
+
 def is_interruption(error: RPCError) -> bool:
     """Return whether a server ended a call that had reached it, without having waited for a leader."""
     return isinstance(error, Disconnected | ServerStopping) and not isinstance(error, Unsent)

@@ -119,7 +119,13 @@ class Pool:
         self.calls = []
         self.forgotten = []
 
-    async def call(self, to, method, request):
+    def open_session(self, server):
+        return None
+
+    async def reach(self, servers):
+        return servers[0]
+
+    async def call(self, to, method, request, timeout_s=0.0):
         await asyncio.sleep(0.001)
         self.calls.append((to.name, method.name))
         scripted_answers = self.answers.get(to.name, [Empty()])

@@ -568,6 +568,12 @@ class Pool:
         self.error = error
         self.calls = []
 
+    def open_session(self, server):
+        return None
+
+    async def reach(self, servers):
+        return servers[0]
+
     async def call_raw(self, server, name, body, timeout_s=0.0, *, is_shared):
         self.calls.append((server, name, body))
         if self.error:
@@ -585,8 +591,8 @@ class Lookup:
     def has_datacenter(self, datacenter):
         return datacenter in ("dc2", "dc3")
 
-    def route(self, datacenter):
-        return REMOTE if datacenter == "dc2" else None
+    def routes(self, datacenter):
+        return [REMOTE] if datacenter == "dc2" else []
 
     def failed(self, server):
         self.failures.append(server)

@@ -108,19 +108,24 @@ class Raft:
 
 class Servers:
     def __init__(self, leader=None, routes=None):
-        self.leader, self.routes, self.bad = leader, routes or {}, []
+        self.leader, self.by_datacenter, self.bad = leader, routes or {}, []
 
     def server_at(self, address):
         return self.leader
 
     def has_datacenter(self, name):
-        return name in self.routes
+        return name in self.by_datacenter
 
-    def route(self, name):
-        return self.routes.get(name)
+    def routes(self, name):
+        server = self.by_datacenter.get(name)
+        return [server] if server else []
 
     def failed(self, server):
         self.bad.append(server)
+
+
+async def reach_first(servers):
+    return servers[0]
 
 
 async def everybody(secret):
@@ -130,6 +135,7 @@ async def everybody(secret):
 def make_snapshots(raft, servers=None, remote=None, admit=everybody, log=None, **options):
     return Snapshots(
         raft, raft, servers or Servers(), remote, datacenter="dc1", worker=run_inline, wall_ns=lambda: 10**18,
+        reach=reach_first,
         consistent=raft.consistent, reassert=raft.reassert, admit=admit, log=log or Recorder(), **options,
     )  # fmt: skip
 
