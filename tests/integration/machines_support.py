@@ -49,7 +49,7 @@ def _make_image(folder: Path) -> None:
     call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASE_COMMIT)
     call(*pip, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"]]
+    requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"], *root.glob("srv/*.whl")]
     call(*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *requirements)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
