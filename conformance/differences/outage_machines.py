@@ -88,8 +88,10 @@ class RealMachines:
 class SimulatedMachines:
     """Runs pyconsul in virtual time. Idle clients bring the first datacenter up to `agent_count` agents."""
 
-    def __init__(self, world: World, agent_count: int = 4) -> None:
+    def __init__(self, world: World, agent_count: int = 4, *, has_remote_server: bool = True) -> None:
         addresses = _addresses("10.0.0")
+        if not has_remote_server:
+            del addresses[REMOTE_SERVER]
         client_count = agent_count - len(SERVERS)
         addresses |= {f"client{number}": f"10.0.0.{20 + number}" for number in range(2, client_count + 1)}
         self.site = Site(make_env(world, world.host("10.0.0.200")).net, addresses)

@@ -22,13 +22,14 @@ from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_po
 from pyconsul_agent.runtime.gossip.pool import PoolEvent
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import CLIENT_IDLE_STREAMS_MAX, CLIENT_IDLE_TIMEOUT_S, RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.retries import watches_leader
 from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
 from pyconsul_agent.runtime.rpc.snapshots import call as call_snapshot
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, AgentTags, client_tags, parse_server
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, UserEvent
-from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
+from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method, Where
 from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
@@ -214,7 +215,10 @@ class ClientNode(LanMember):
         has_failed = True
         was_rate_limited = False
         try:
-            reply: ReplyT = await self._blocking_queries.call(method, request)
+            call = self._blocking_queries.call(method, request)
+            if watches_leader(request) and self._needs_own_leader(method, request):
+                call = self._router.leader_contact.guard(call)
+            reply: ReplyT = await call
             has_failed = False
             return reply
         except RPCRateExceeded:
@@ -222,6 +226,10 @@ class ClientNode(LanMember):
             raise
         finally:
             self._meter.record_own_call(failed=has_failed, rate_limited=was_rate_limited)
+
+    def _needs_own_leader(self, method: Method[RequestT, ReplyT], request: RequestT) -> bool:
+        datacenter = getattr(request, "datacenter", "")
+        return method.is_read and method.where is Where.FORWARD and datacenter in ("", self._config.datacenter)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         rpc_call = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)

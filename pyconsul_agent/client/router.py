@@ -12,6 +12,7 @@ import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
+from pyconsul_agent.client.leader_contact import LeaderContact
 from pyconsul_agent.client.leader_hint import LeaderHint
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
 from pyconsul_agent.env.base import Clock
@@ -82,6 +83,7 @@ class Router:
         self._leader_hint = LeaderHint(self._list, self._ask_leader, log)
         self.probable_leader = self._leader_hint.server
         """Returns the server for a call that only the leader can serve."""
+        self.leader_contact = LeaderContact(lambda: self._list.servers, self._ask_leader, hold_timeout_s, log)
         self._tasks = TaskOwner(log)
         self._timed_out_at = -math.inf
         pool.on_server_stopped = self._try_last
@@ -147,6 +149,7 @@ class Router:
     def start(self) -> None:
         """Start the background tasks that rebalance servers and track the leader."""
         self._tasks.start(self._leader_hint.run(), "leader hint")
+        self._tasks.start(self.leader_contact.run(), "leader contact")
         self._tasks.start(self._rebalance_forever(), "rebalance servers")
 
     async def close(self) -> None:

@@ -183,9 +183,10 @@ class BlockingQueries:
             token = self._store.watchers.register(watch, blocked_read)
             if token is None:
                 return self.finish(reply)
-            # A query in slices yields to the event loop, and its watch is registered only now. A commit or a restore
-            # between two slices would not wake it, so run it again immediately.
-            if is_outdated or self._store.generation != generation:
+            # A query in slices yields to the event loop, and its watch is registered only now. A commit, a restore or
+            # a loss of leadership between two slices would not wake it, so run it again immediately.
+            is_deposed = is_large and not (options.allow_stale or self._leadership.is_leader)
+            if is_outdated or is_deposed or self._store.generation != generation:
                 blocked_read()
             # Thousands of reads may be sleeping, and each would keep its old rows alive.
             del watch, reply
@@ -202,6 +203,11 @@ class BlockingQueries:
                 can_block = False
             else:
                 await self._consistency.verify_before_read(options)
+
+    def on_leadership(self, is_leader: bool, term: int) -> None:
+        """Wake the blocked reads when leadership is lost, so that those that need the leader look for it again."""
+        if not is_leader:
+            self._store.watchers.wake_all()
 
     def _restored_index(self) -> int:
         """Return the index up to which a watcher may hold a reply that a recent restore undid, or 0.

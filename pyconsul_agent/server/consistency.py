@@ -57,11 +57,11 @@ class LeaderWait:
     def set_leader(self, address: str) -> None:
         """Wake the calls waiting for a leader, and interrupt blocking queries forwarded to any other server.
 
-        A replaced leader may be frozen or partitioned. Its queries would hang until their timeout, and miss the new
-        leader's writes.
+        A lost leader may be frozen or partitioned. Its queries would hang until their timeout, and miss a new leader's
+        writes. That also holds if `address` is empty, because this server may be the one that is cut off.
         """
         self.wake_waiters()
-        for limit in [limit for limit, target in self.forwarded.items() if address not in ("", target)]:
+        for limit in [limit for limit, target in self.forwarded.items() if address != target]:
             del self.forwarded[limit]
             limit.reschedule(asyncio.get_running_loop().time())
 

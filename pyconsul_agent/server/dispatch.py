@@ -36,7 +36,7 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
-from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup
+from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup, watches_leader
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
 from pyconsul_agent.server.forward import LeaderNotTracked
@@ -368,7 +368,7 @@ class Dispatcher:
                 if self._leadership.is_leader:
                     return await self._serve_as_leader(endpoint, request)
                 body = _encoded_request(request, body)
-                if not (endpoint.method.is_read and request.min_query_index):
+                if not (endpoint.method.is_read and (request.min_query_index or watches_leader(request))):
                     return _Remote(await self._forwarder.to_leader(endpoint.method.name, body))
                 if (reply := await self._forward_blocking_query(endpoint.method.name, body)) is not None:
                     return _Remote(reply)
@@ -388,7 +388,7 @@ class Dispatcher:
             request, body = _next_attempt(retries, request, body)
 
     async def _forward_blocking_query(self, name: str, body: bytes) -> bytes | None:
-        """Forward a blocking query to the leader. Returns None if another server becomes the leader first."""
+        """Forward a blocking or consistent read to the leader. Returns None if that leader is lost first."""
         limit = timeout(None)
         try:
             async with limit:

@@ -138,6 +138,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._quota,
         )
         core.raft.on_leader_change(self._on_leader_changed)
+        core.raft.on_leadership(methods.blocking.on_leadership)
         self._pool_watcher = self._make_pool_watcher(core, listeners)
         self._streaming, self._rpc = self._make_port_servers(core)
         self._drain = Drain(core.raft, core.write_gate, self._leader_wait, self._rpc, log)

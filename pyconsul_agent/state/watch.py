@@ -204,7 +204,7 @@ class WatchRegistry:
                 return
 
     def wake_all(self) -> None:
-        """Wake all reads, after the whole store was replaced."""
+        """Wake all reads, as after the whole store was replaced."""
         self._wake_watchers(sorted(self._watchers))
 
     def _wake_watchers(self, tokens: list[int]) -> None:

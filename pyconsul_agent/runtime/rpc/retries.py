@@ -33,6 +33,13 @@ def is_lookup(method_name: str, request: object) -> bool:
     return request.allow_stale and not request.min_query_index
 
 
+def watches_leader(request: object) -> bool:
+    """Return whether a request is a read that must fail when the leader is lost, because a lock may depend on it."""
+    if not isinstance(request, QueryOptions) or request.allow_stale:
+        return False
+    return request.min_query_index > 0 or request.require_consistent
+
+
 def is_interruption(error: RPCError) -> bool:
     """Return whether a server ended a call that had reached it, without having waited for a leader."""
     return isinstance(error, Disconnected | ServerStopping) and not isinstance(error, Unsent)

@@ -17,7 +17,7 @@ from typing import Any
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.pacing import WakeQueue
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import NoLeader, RPCError, as_rpc_error
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
@@ -39,7 +39,7 @@ class _NoReply(Enum):
 
 
 class _Waiter:
-    """A caller that waits for an identical call in flight. `woken` receives the reply, or a `_NoReply`."""
+    """A caller that waits for an identical call in flight. `woken` receives the reply, NoLeader or a `_NoReply`."""
 
     __slots__ = ("woken",)
 
@@ -81,6 +81,8 @@ class SharedBlockingQueries:
             finally:
                 self._deadlines.remove(waiter, deadline_slot)
                 del waiters[waiter]
+            if isinstance(outcome, NoLeader):
+                raise as_rpc_error(outcome)
             if not isinstance(outcome, _NoReply):
                 return outcome
             if outcome is _NoReply.READ_NOW or now() >= deadline:
@@ -105,6 +107,11 @@ class SharedBlockingQueries:
                 with suppress(RPCError):
                     outcome = await self._call(method, _non_blocking(request))
             return reply
+        except NoLeader as error:
+            # A call of their own would wait for a leader again, and a lock's holder would learn of the outage too late.
+            if not request.allow_stale:
+                outcome = error
+            raise
         except asyncio.CancelledError:
             outcome = _NoReply.KEEP_WAITING
             raise

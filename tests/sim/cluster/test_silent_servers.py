@@ -1,0 +1,93 @@
+"""A client agent's requests when servers are silent or slow."""
+
+import asyncio
+
+import pytest
+
+from conformance.dns.replies import packet
+from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.wire import dns
+from tests.sim.cluster_support import run_example
+
+pytestmark = pytest.mark.gate
+
+
+def preferred_server(run):
+    return run.nodes[run.nodes["client1"].agent.delegate.servers_to_call()[0].name]
+
+
+async def start_wait(run, node, mode):
+    await run.put(node, "lock", "held")
+    await run.equal()
+    index = (await run.ask(node, "GET", "/v1/kv/lock")).headers["x-consul-index"]
+    wait = asyncio.create_task(run.ask(node, "GET", f"/v1/kv/lock?raw&{mode}&index={index}", timeout_s=200))
+    await asyncio.sleep(1)
+    return wait
+
+
+@pytest.mark.parametrize("path", ["/v1/catalog/nodes?stale", "/v1/health/service/consul?cached", "/v1/snapshot?stale"])
+def test_request_moves_on_from_a_silent_address(path):
+    async def scenario(run):
+        await asyncio.sleep(15)
+        server = preferred_server(run)
+        server.kill()
+        await asyncio.sleep(0.01)
+        run.world.power_off(server.host)
+        assert (await run.ask("client1", "GET", path, timeout_s=1)).status == 200
+
+    run_example(scenario)
+
+
+def test_server_that_announced_its_stop_is_tried_last():
+    async def scenario(run):
+        await asyncio.sleep(15)
+        server = preferred_server(run)
+        await server.stop()
+        await asyncio.sleep(0.01)
+        assert run.nodes["client1"].agent.delegate.servers_to_call()[-1].name == server.name
+
+    run_example(scenario)
+
+
+def test_dns_over_tcp_moves_on_from_a_server_that_lost_power():
+    async def scenario(run):
+        await asyncio.sleep(15)
+        preferred_server(run).kill(power_loss=True)
+        net = make_env(run.world, run.world.host("10.0.0.201")).net
+        reader, writer = await open_stream(net, run.nodes["client1"].ip, 8600, timeout_s=1)
+        question = packet({"name": "consul.service.consul.", "type": "A"})
+        writer.write(len(question).to_bytes(2) + question)
+        async with asyncio.timeout(2.5):
+            length = int.from_bytes(await reader.readexactly(2))
+        assert dns.parse_message(await reader.readexactly(length)).answers
+        writer.close()
+
+    run_example(scenario, ports={"dns": 8600})
+
+
+@pytest.mark.parametrize("node", ["client1", "server1", "server2"])
+def test_wait_outlasts_a_short_partition_of_the_servers(node):
+    async def scenario(run):
+        wait = await start_wait(run, node, "consistent")
+        run.world.network.partition([[server.host] for server in run.cluster.servers])
+        await run.cluster.until("no leader", lambda: run.cluster.leader is None, 10)
+        await asyncio.sleep(0.5)
+        run.cluster.heal()
+        await asyncio.sleep(20)
+        await run.put(node, "lock", "free")
+        assert (await wait).body == b"free"
+
+    run_example(scenario)
+
+
+def test_stale_wait_goes_on_at_a_leader_that_is_cut_off():
+    async def scenario(run):
+        leader = run.cluster.leader
+        wait = await start_wait(run, leader.name, "stale&wait=30s")
+        run.cluster.isolate(leader)
+        await asyncio.sleep(25)
+        assert not wait.done()
+        assert (await wait).body == b"held"
+
+    run_example(scenario)
