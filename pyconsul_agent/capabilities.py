@@ -32,7 +32,7 @@ OLDEST_RELEASE: Release = (0, 2, 0)
 RELEASE_TAG = "pyconsul"
 """The gossip tag with an agent's release. 0.2.0 sets it to "1" if it presents a later Consul, and else omits it."""
 CAPABILITIES_TAG = "pyconsul_can"
-"""The gossip tag with a server's comma-separated capability names. It is hidden from member lists."""
+"""The gossip tag with an agent's comma-separated capability names. It is hidden from member lists."""
 PROOF_TAG = "proof"
 """The gossip tag of an enrolled machine that signs a server's nonce."""
 
@@ -71,10 +71,12 @@ class Capability(enum.Enum):
     VIRTUAL_IPS = Support("virtual IPs", (0, 4, 0), tag="vips", consul=introduced_in("virtual_ips"))
     MESH_FIELDS = Support("the mesh fields of Consul 1.17 and later", (0, 4, 0), tag="meshfields")
     PROBLEMS = Support("remembering missing services and machines", (0, 5, 0), tag="problems")
+    SYNC_REQUESTS = Support("reporting its checks when the leader asks", (0, 8, 0), tag="sync")
 
 
 ANNOUNCED = tuple(capability.value.tag for capability in Capability if capability.value.tag)
 """The names that a server of this release lists in CAPABILITIES_TAG."""
+ANNOUNCED_BY_CLIENTS = (Capability.SYNC_REQUESTS.value.tag,)
 
 
 class Agent(Protocol):

@@ -118,6 +118,8 @@ class AntiEntropy:
         The first comparison reads from the leader, because a follower may not have applied its log or the snapshot yet.
         """
         self._restore_count = 0
+        self._on_reported: Callable[[], None] | None = None
+        """Set while the leader waits for a full sync."""
         self._refusals: dict[EntryKey, str] = {}
         self.is_node_denied = False
         """Whether ACLs denied the last attempt to register the node."""
@@ -178,6 +180,11 @@ class AntiEntropy:
 
     def on_server_joined(self) -> None:
         """Schedule a full sync, because a server that has just joined may not know this node."""
+        self._request_full_sync()
+
+    def sync_now(self, on_done: Callable[[], None]) -> None:
+        """Start a full sync against the leader's catalog at once, and call `on_done` after it."""
+        self._on_reported = on_done
         self._request_full_sync()
 
     def on_restored(self) -> None:
@@ -262,13 +269,21 @@ class AntiEntropy:
             except TimeoutError:
                 return
             self._sync_requested.clear()
-            if self._is_full_sync_due:  # stagger the sync, because all agents learn of a new server at the same time
+            if self._is_full_sync_due:
                 self._is_full_sync_due = False
+                if self._is_sync_urgent():
+                    return
+                # Stagger the sync, because all agents learn of a new server at the same time.
                 deadline = min(deadline, loop.time() + self._stagger(SERVER_UP_STAGGER_S))
             if self._is_partial_sync_due:
                 self._is_partial_sync_due = False
                 if not self._pause_count and not await self._sync_changes():
                     deadline = min(deadline, loop.time() + self._stagger(RETRY_S))
+
+    def _is_sync_urgent(self) -> bool:
+        """Return whether the catalog may still have the results from before this agent's start or absence."""
+        is_first_sync = not self.has_compared_catalog and not self._restore_count
+        return is_first_sync or self._on_reported is not None
 
     async def _sync_changes(self) -> bool:
         """Write the known differences, and return whether the sync succeeded."""
@@ -290,11 +305,12 @@ class AntiEntropy:
     async def _sync_full(self) -> None:
         self._is_partial_sync_due = False
         restore_count = self._restore_count
+        on_reported = self._on_reported
         request = NodeSpecificRequest(
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
-            allow_stale=self.has_compared_catalog,
+            allow_stale=self.has_compared_catalog and on_reported is None,
             max_stale_duration=duration(MAX_STALE_S),
         )
         node, services = await self._remote_services(request)
@@ -306,6 +322,9 @@ class AntiEntropy:
         if self._state.node_in_sync:
             self._mark_node_registered()
         await self._write(is_full=True)
+        if on_reported is not None and on_reported is self._on_reported:
+            self._on_reported = None
+            on_reported()
 
     async def _remote_services(self, request: NodeSpecificRequest) -> tuple[Node | None, list[NodeService]]:
         try:

@@ -210,6 +210,7 @@ class Agent:
             self._registry, node, lambda: tokens.agent, self._sync.on_server_joined, log
         )
         node.reports.on_operations = self._operation_worker.announce
+        node.reports.syncs.start_sync = self._sync.sync_now
 
     def _make_interfaces(self) -> None:
         """Create the HTTP, DNS and legacy RPC interfaces on top of the existing parts."""

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from pyconsul_agent import patterns
 from pyconsul_agent.capabilities import (
     ANNOUNCED,
+    ANNOUNCED_BY_CLIENTS,
     CAPABILITIES_TAG,
     RELEASE_TAG,
     Capability,
@@ -92,6 +93,8 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
 def client_tags(options: AgentTags, *, reconnect_timeout: str = "") -> dict[str, str]:
     """Return a client's tags. `reconnect_timeout` is a Go duration ("30m") or empty."""
     tags = _agent_tags(options, ROLE_CLIENT) | ({"acls": options.acls} if options.acls else {})
+    if options.release:
+        tags[CAPABILITIES_TAG] = ",".join(ANNOUNCED_BY_CLIENTS)
     if reconnect_timeout:
         tags["rc_tm"] = reconnect_timeout
     return tags

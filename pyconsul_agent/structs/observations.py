@@ -66,6 +66,8 @@ class Report(GoStruct):
     """A digest of a server's receivers and heartbeat. Omitted by clients and by earlier releases."""
     has_orders: bool = newer_field("Orders", default=False)
     """Whether this packet asks the agent to fetch pending operator requests, instead of asking for its findings."""
+    is_sync: bool = newer_field("Sync", default=False)
+    """Whether this packet asks the agent for a full anti-entropy sync, or confirms that sync."""
     position: LeaderPosition | None = newer_field("Position", default=None)
     """Sent only by a leader that has committed an entry of its term. Earlier releases omit it."""
     autopilot: AutopilotSummary | None = newer_field("Autopilot", default=None)

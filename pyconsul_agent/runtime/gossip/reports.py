@@ -19,6 +19,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.gossip.sync_requests import SyncRequests
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import AutopilotSummary, LeaderPosition, Report, ReportedFault
 from pyconsul_agent.wire import msgpack
@@ -68,6 +69,7 @@ class Reports:
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
         """The member name and request timestamp that each pending `responds` call is waiting for."""
         self.received: dict[str, ReceivedReport] = {}
+        self.syncs = SyncRequests(name, clock, self._send_to)
         self.on_operations: Callable[[], None] | None = None
         """Called when a member signals that maintenance or deregistration requests are waiting for this agent."""
 
@@ -173,14 +175,17 @@ class Reports:
         if report.has_orders:
             if self.on_operations is not None:
                 self.on_operations()
+        elif report.is_sync:
+            self.syncs.receive(report)
         elif report.is_answer:
             self._store_report(report)
-        elif self._own_report is None or self._clock.monotonic() >= self._own_report_expires_at:
-            return
-        elif (requester := self._member(report.sender)) is not None:
-            # Respond to the member's known address, so that a forged source cannot direct responses at a third party.
-            response = replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns())
-            self._send((requester.address, requester.port), REPORT_TYPE + msgpack.encode(response))
+        elif self._own_report is not None and self._clock.monotonic() < self._own_report_expires_at:
+            self._send_to(report.sender, replace(self._own_report, stamp=report.stamp, wall_ns=self._clock.wall_ns()))
+
+    def _send_to(self, name: str, report: Report) -> None:
+        """Send to the member's known address, so that a forged source cannot direct responses at a third party."""
+        if (member := self._member(name)) is not None:
+            self._send((member.address, member.port), REPORT_TYPE + msgpack.encode(report))
 
     def _store_report(self, report: Report) -> None:
         for response_event, probe_key in self._probes.items():

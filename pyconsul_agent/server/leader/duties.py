@@ -24,6 +24,7 @@ from pyconsul_agent.server.leader.intentions import IntentionMigration, establis
 from pyconsul_agent.server.leader.key_expiry import KeyReaper
 from pyconsul_agent.server.leader.loop import Duty, LeaderLoop
 from pyconsul_agent.server.leader.reconcile import Reconciler
+from pyconsul_agent.server.leader.returning import ReturningAgents
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers, surviving_sessions
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
 from pyconsul_agent.server.methods import ServerMethods
@@ -34,6 +35,7 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, BOUND_API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX
+from pyconsul_agent.structs.member import MemberEvent, MemberEventKind
 from pyconsul_agent.structs.requests import AutopilotSetConfigRequest
 from pyconsul_agent.wire import msgpack
 
@@ -113,9 +115,15 @@ def make_leader_loop(
         ("external checks", partial(_watch_external_checks, core, VersionGate(config.presented, servers))),
     ]
 
+    def reconcile_again(name: str) -> None:
+        if (member := core.lan.member(name)) is not None:
+            loop.member_event(MemberEvent(MemberEventKind.UPDATE, member))
+
+    returning = ReturningAgents(core.lan.reports.syncs.ask, reconcile_again, log)
+    duties.append(("returning agents", returning.run))
     loop = LeaderLoop(
         raft,
-        _make_reconciler(core, autopilot, enrolling),
+        _make_reconciler(core, autopilot, returning, enrolling),
         log,
         members=core.lan.members,
         announce=lambda: core.lan.user_event(NEW_LEADER_EVENT, config.node_name.encode()),
@@ -150,7 +158,9 @@ def _establish_steps(
     return steps
 
 
-def _make_reconciler(core: Core, autopilot: Autopilot, enrolling: ServerEnrollment | None) -> Reconciler:
+def _make_reconciler(
+    core: Core, autopilot: Autopilot, returning: ReturningAgents, enrolling: ServerEnrollment | None
+) -> Reconciler:
     store = core.store
     return Reconciler(
         lambda: store,
@@ -158,6 +168,7 @@ def _make_reconciler(core: Core, autopilot: Autopilot, enrolling: ServerEnrollme
         core.raft,
         autopilot,
         core.log,
+        returning=returning,
         datacenter=core.config.datacenter,
         own_name=core.config.node_name,
         members=core.lan.members,

@@ -6,17 +6,20 @@ deregistered. Servers are also taken into, or out of, the raft configuration.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+from pyconsul_agent.capabilities import Capability, supports
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.serf.consul import ServerInfo, grpc_ports, parse_server
 from pyconsul_agent.server.directory import ALIVE_STATUSES, datacenter_servers, rpc_address
+from pyconsul_agent.server.leader.returning import ReturningAgents
 from pyconsul_agent.server.leader.session_ttl import SERF_CHECK as SERF_CHECK
 from pyconsul_agent.server.leader.session_ttl import reap_delay_s
 from pyconsul_agent.server.protocols import Measure, Membership, Proposer, discard_measurement
-from pyconsul_agent.state.keys import check_key, service_key
+from pyconsul_agent.state.keys import check_key, node_prefix, service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
@@ -53,6 +56,7 @@ class Reconciler:
         autopilot: AutopilotTrigger,
         log: Log,
         *,
+        returning: ReturningAgents,
         datacenter: str,
         own_name: str,
         members: Callable[[], Sequence[Member]],
@@ -65,6 +69,7 @@ class Reconciler:
 
         With `keeps_voters`, a failed server stays in raft when gossip forgets it, and autopilot decides about its vote.
         """
+        self._returning = returning
         self._keeps_voters = keeps_voters
         self._is_refused = is_refused
         self._now = now
@@ -142,6 +147,8 @@ class Reconciler:
         """Bring one member's node, check and raft membership in line with its status. Errors are logged."""
         if not self._should_handle_member(member):
             return
+        if member.status not in ALIVE_STATUSES:
+            self._returning.forget(member.name)
         started_at = self._now()
         try:
             if member.status in (MemberStatus.ALIVE, MemberStatus.LEAVING):
@@ -159,9 +166,17 @@ class Reconciler:
         is_wanted = (
             member.status is MemberStatus.ALIVE and self._should_handle_member(member) and not self._is_refused(member)
         )
-        if is_wanted and self._serf_check(member.name) is None:
-            server = parse_server(member)
-            await self._register(member, None if server is None else server_service(member, server))
+        if not is_wanted:
+            return
+        if self._must_report_first(member):
+            report = self._returning.request_report(member)
+            await asyncio.wait([report])
+            if report.cancelled():  # it has failed again
+                return
+        elif self._serf_check(member.name) is not None and not self._is_returning(member):
+            return
+        server = parse_server(member)
+        await self._register(member, None if server is None else server_service(member, server))
 
     def _should_handle_member(self, member: Member) -> bool:
         return member.tags.get("dc", "") == self._datacenter and member.tags.get("role") in ("node", "consul")
@@ -177,8 +192,23 @@ class Reconciler:
             self._claim_id(member, server)
             await self._add_to_raft(server)
             service = server_service(member, server)
+        if self._must_report_first(member) and not self._returning.request_report(member).done():
+            return
         if not self._is_registered(member, service):
             await self._register(member, service)
+
+    def _is_returning(self, member: Member) -> bool:
+        """Return whether the catalog has this very agent as failed."""
+        node = self._store().tables.nodes.get(fold(member.name))
+        check = self._serf_check(member.name)
+        return node is not None and node.id == member.tags.get("id") and check is not None and check.status != "passing"
+
+    def _must_report_first(self, member: Member) -> bool:
+        """Return whether passing a live member's `serfHealth` would make old results count, which it can correct."""
+        if not (self._is_returning(member) and supports(member, Capability.SYNC_REQUESTS)):
+            return False
+        checks = self._store().tables.checks.scan(node_prefix(member.name))
+        return any(check.status != "critical" for check in checks)
 
     async def _register(self, member: Member, service: NodeService | None) -> None:
         identity = member.tags.get("id", "")
@@ -285,6 +315,7 @@ class Reconciler:
         await self._mark_failed(member.name, member.tags.get("id", ""), member.address)
 
     async def _mark_failed(self, name: str, identity: str, address: str) -> None:
+        self._returning.forget(name)
         request = RegisterRequest(
             datacenter=self._datacenter,
             node=name,

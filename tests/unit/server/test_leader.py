@@ -13,6 +13,7 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader import reconcile as leader_reconcile
 from pyconsul_agent.server.leader.loop import LeaderLoop
+from pyconsul_agent.server.leader.returning import ReturningAgents
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
 from pyconsul_agent.state import registration
 from pyconsul_agent.state import session as sessions
@@ -201,7 +202,7 @@ LOCAL_MEMBER = replace(member("me", MemberStatus.ALIVE, "id-1"), address="10.0.0
 
 def reconciler(membership, autopilot=None, others=()):
     return leader_reconcile.Reconciler(
-        Store, Proposer(), membership, autopilot, Recorder(),
+        Store, Proposer(), membership, autopilot, Recorder(), returning=ReturningAgents(None, None, Recorder()),
         datacenter="dc1", own_name="me", members=lambda: [LOCAL_MEMBER, *others],
     )  # fmt: skip
 
