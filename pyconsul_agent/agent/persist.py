@@ -56,8 +56,17 @@ def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
         raise ConfigError(f"data_dir {data_dir} cannot be used: {(error.strerror or str(error)).lower()}") from None
 
 
-HOST_ID_FILES = ("/sys/class/dmi/id/product_uuid", "/etc/machine-id", "/proc/sys/kernel/random/boot_id")
+BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"
+HOST_ID_FILES = ("/sys/class/dmi/id/product_uuid", "/etc/machine-id", BOOT_ID_FILE)
 """The files that may identify the host, in order of preference."""
+
+
+def read_boot_id(files: Files) -> str:
+    """Return an ID that changes with each boot of this machine, or "" on a system without one."""
+    try:
+        return files.read(BOOT_ID_FILE).decode("ascii", "replace").strip()
+    except OSError:
+        return ""
 
 
 def host_node_id(files: Files) -> str:
@@ -155,6 +164,7 @@ class Persistence:
     def __init__(self, files: Files, data_dir: str, worker: Worker, log: Log) -> None:
         self._files = files
         self._data_dir = data_dir
+        self._boot_id = read_boot_id(files)
         self._worker = worker
         self._log = log
         self._pending_writes: dict[str, _PendingWrite] = {}
@@ -236,11 +246,12 @@ class Persistence:
             return
         self._ttl_states[state.check_id] = state
         body = {"CheckID": state.check_id, "Status": state.status, "Output": state.output, "Expires": state.expires}
+        body["Boot"] = self._boot_id
         # No fsync: this runs for every TTL update, and one that is lost in a power failure is repeated within the TTL.
         self._write("checks/state", state.check_id, body, sync=False)
 
-    def load_state(self, check_id: str, now_unix: int) -> TTLState | None:
-        """Return a TTL check's last update, or None if it is missing, unreadable or expired."""
+    def load_state(self, check_id: str, now_unix: int, *, outlasts_reboot: bool = False) -> TTLState | None:
+        """Return a TTL check's last update, or None if it is missing, unreadable, expired or ended by a reboot."""
         path = self._path("checks/state", check_id)
         if not self._data_dir or not self._exists(path):
             return None
@@ -254,7 +265,7 @@ class Persistence:
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             self._quarantine_file(path, error)
             return None
-        if now_unix >= state.expires:
+        if now_unix >= state.expires or not (outlasts_reboot or self._is_from_this_boot(body)):
             self._queue_removal("checks/state", check_id)
             return None
         return state
@@ -266,7 +277,7 @@ class Persistence:
         if not self._data_dir:
             return
         path = f"{self._data_dir}/{STATUSES_FILE}"
-        data = gojson.dump({"Written": now_ns, "Statuses": statuses})
+        data = gojson.dump({"Written": now_ns, "Boot": self._boot_id, "Statuses": statuses})
         try:
             await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:
@@ -275,17 +286,22 @@ class Persistence:
     def load_statuses(self) -> tuple[int, dict[str, str]]:
         """Load the statuses written by `save_statuses`.
 
-        The result is empty if the file is unreadable, for example after a power failure.
+        The result is empty if the file is unreadable, or from before a reboot, which has stopped the services too.
         """
         path = f"{self._data_dir}/{STATUSES_FILE}"
         try:
             if self._data_dir and self._files.exists(path):
                 body = self._read_object(path)
                 self._require_writable(path)
-                return int(body["Written"]), dict(body["Statuses"])
+                if self._is_from_this_boot(body):
+                    return int(body["Written"]), dict(body["Statuses"])
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             self._log.warn("Ignoring unreadable saved check statuses", path=path, error=str(error))
         return 0, {}
+
+    def _is_from_this_boot(self, body: Mapping[str, object]) -> bool:
+        """Return whether a status was saved since the machine's boot. Consul and 0.7.0 do not record that."""
+        return body.get("Boot", self._boot_id) == self._boot_id
 
     def _require_writable(self, path: str) -> None:
         """Raise OSError if a status file is not writable, because a newer status may then have been lost."""

@@ -23,7 +23,7 @@ from pyconsul_agent.agent.checks.runners import (
     run_alias,
     run_probe,
 )
-from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, SavedStatuses, digest
+from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, HEARTBEAT_TTL_S_MAX, SavedStatuses, digest
 from pyconsul_agent.agent.checks.status import is_first_failure_output
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
@@ -320,7 +320,9 @@ class Registry:
         if check is not None and check.ttl > 0:
             now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000
             is_restored = not persist or self.saved_statuses.has_status(check, row)
-            saved_state = self._persistence.load_state(identity, now_unix) if is_restored else None
+            if is_restored:
+                is_job = seconds(check.ttl) > HEARTBEAT_TTL_S_MAX
+                saved_state = self._persistence.load_state(identity, now_unix, outlasts_reboot=is_job)
             if saved_state is not None:
                 row = replace(row, status=saved_state.status, output=saved_state.output)
         elif check is not None:

@@ -32,6 +32,8 @@ WRITE_INTERVAL_S = 0.25
 """The minimum interval between writes."""
 FIRST_RUN_S = 1.0
 """The period over which the first runs of checks with a restored status are spread."""
+HEARTBEAT_TTL_S_MAX = 600.0
+"""A TTL check up to this long shows that a process runs, which a reboot ends. A longer one records a periodic job."""
 RESTORED_OUTPUT = "Status from before the agent's restart; the check is running"
 
 
