@@ -45,7 +45,7 @@ from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.memory import AgentMemory, read_memory_limit
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.shortcuts import has_shortcuts
-from pyconsul_agent.env.systemd_notify import SystemdNotifier
+from pyconsul_agent.env.systemd_notify import BOOT_DELAY_S_MAX, SystemdNotifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.tls import AgentTLS, Contexts, IssuedCertificate, file_contents, load_contexts
 from pyconsul_agent.errors import ConfigError, ConsulError, Removed, StartAgain, StorageError
@@ -386,7 +386,12 @@ class Agent:
             self._log,
             self._joins.find,
         )
-        await source.obtain()
+        # Applications are ordered after the agent, so its wait for absent servers would hold up the machine's boot.
+        ready_timer = asyncio.get_running_loop().call_later(BOOT_DELAY_S_MAX, SystemdNotifier(self._env.environ).ready)
+        try:
+            await source.obtain()
+        finally:
+            ready_timer.cancel()
         self._log.info("auto-config started")
         self._tasks.start(source.run(), "auto encrypt")
         self._tasks.start(source.follow(lambda request: self.delegate.call(CONNECT_CA_ROOTS, request)), "CA roots")

@@ -11,7 +11,7 @@ import signal
 import subprocess
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from pyconsul_agent.cli.failures import Failure
@@ -21,6 +21,9 @@ NAME = "pyconsul"
 """The name of the unit, its user and its group."""
 UNIT = f"{NAME}.service"
 UNIT_FILE = Path("/etc/systemd/system", UNIT)
+ALIAS = "consul.service"
+ALIAS_LINE = f"Alias={ALIAS}"
+APPLICATIONS = ("vault.service", "nomad.service", "patroni.service")
 SYSTEMD_RUN_DIR = Path("/run/systemd/system")
 """A directory that exists if systemd is the init system. See sd_booted(3)."""
 GENERATED_MARKER = (
@@ -40,6 +43,8 @@ _UNIT_TEMPLATE = """\
 Description=pyconsul agent
 Wants=network-online.target
 After=network-online.target
+# These stop before the agent, which they need to give up their locks and registrations.
+Before={before}
 # Disable the start limit, so that the agent recovers once a fault such as a full disk is fixed.
 StartLimitIntervalSec=0
 {assertion}
@@ -68,7 +73,8 @@ AmbientCapabilities=CAP_NET_BIND_SERVICE
 
 [Install]
 WantedBy=multi-user.target
-"""
+{alias}"""
+_ALIAS_TEXT = f"# Units with After={ALIAS} stop before the agent too.\n{ALIAS_LINE}\n"
 _ENROLLMENT_ASSERTION = (
     "# Do not start if the enrollment file is missing, because the agent would run without TLS or ACLs.\n"
     "AssertPathExists={}\n"
@@ -90,6 +96,9 @@ class Unit:
     docker_group: str = ""
     pinned_flags: tuple[str, ...] = ()
     """Flags that only this release needs. The next upgrade drops them."""
+    before: tuple[str, ...] = field(default=APPLICATIONS, compare=False)
+    has_alias: bool = field(default=True, compare=False)
+    """This and `before` follow from the machine's other units (`unit_order`), so they are never parsed."""
 
     @property
     def command(self) -> list[str]:
@@ -100,6 +109,8 @@ class Unit:
         """Return the contents of the unit file."""
         return GENERATED_MARKER + _UNIT_TEMPLATE.format(
             command=_quote_command(self.command),
+            before=" ".join(self.before),
+            alias=_ALIAS_TEXT if self.has_alias else "",
             assertion=_ENROLLMENT_ASSERTION.format(self.identity_file) if self.identity_file else "",
             group=_DOCKER_GROUP_TEMPLATE.format(self.docker_group) if self.docker_group else "",
             pinned=f"{_PINNED_FLAGS_TEXT}{' '.join(self.pinned_flags)}\n" if self.pinned_flags else "",

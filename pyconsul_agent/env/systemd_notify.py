@@ -11,6 +11,8 @@ import time
 from collections.abc import Mapping
 
 ENV_VAR = "NOTIFY_SOCKET"
+BOOT_DELAY_S_MAX = 10.0
+"""How long an agent that needs servers to start waits for them before it reports readiness anyway."""
 
 
 class SystemdNotifier:

@@ -6,6 +6,7 @@ into files there that only the service can read. Both are deleted when the comma
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import pwd
 import shutil
@@ -18,7 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
-from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli import releases, systemd, unit_order
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands import agent
 from pyconsul_agent.cli.commands.install_containers import docker_group
@@ -104,6 +105,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
                 f"The flags and secrets for the first start would be passed in {FIRST_START_DIR}, which "
                 "is then deleted."
             )
+        if systemd.SYSTEMD_RUN_DIR.is_dir():
+            unit = unit_order.fit_to_machine(unit)
         context.out.write(f"\n# {systemd.UNIT_FILE}\n{unit.text()}")
         return 0
     _make_account()
@@ -325,7 +328,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
     old_state = systemd.state()
     has_restarted = False
     try:
-        _write_unit(context, unit.text())
+        _write_unit(context, unit_order.fit_to_machine(unit).text())
         run_program("systemctl", "daemon-reload")
         if f"path={unit.program[0]} " not in systemd.unit_property("ExecStart"):
             raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
@@ -343,8 +346,11 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
 def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previous_text: str) -> Outcome:
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
     old_state = systemd.state()
-    text = unit.text()
     try:
+        if not previous_text:  # systemd reads the operator's drop-ins only for a unit that exists
+            _write_unit(context, dataclasses.replace(unit, before=(), has_alias=False).text())
+        run_program("systemctl", "daemon-reload")
+        text = unit_order.fit_to_machine(unit).text()
         if text != previous_text:
             _write_unit(context, text)
         run_program("systemctl", "daemon-reload")
@@ -405,6 +411,7 @@ def _wait_until_healthy(context: Context, options: Options, old_invocation: str 
 
 def _write_unit(context: Context, text: str) -> None:
     context.make_env().files.write_atomic(str(systemd.UNIT_FILE), text.encode(), mode=0o644)
+    unit_order.update_alias(text)
 
 
 def _restore_unit(context: Context, previous_text: str, *, restart: bool) -> None:

@@ -6,7 +6,7 @@ import pwd
 import stat
 from types import SimpleNamespace
 
-from pyconsul_agent.cli import releases, systemd
+from pyconsul_agent.cli import releases, systemd, unit_order
 from pyconsul_agent.cli.commands import install, install_outcome
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
 from pyconsul_agent.cli.main import main
@@ -24,6 +24,7 @@ class System:
         self.state, self.after_start = "inactive dead", "active running"
         self.log, self.fragment, self.starts, self.signals = "", "", [], []
         self.overriding_program = ""
+        self.after = {}
         self.outcome = Outcome(OBSERVATIONS, [], [{"Severity": "warning"}])
 
     def __call__(self, program, verb, *args):
@@ -35,6 +36,8 @@ class System:
             self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
         elif "--property=ExecStart" in args:
             return f"{{ path={self.overriding_program or systemd.installed_unit().program[0]} ; }}"
+        elif "--property=After" in args:
+            return "\n".join(self.after.get(name, "") for name in args)
         elif verb == "show" and "--value" not in args:
             active, sub = self.state.split()
             pid = 0 if active == "inactive" else 7
@@ -62,6 +65,7 @@ def fake_system(tmp_path, monkeypatch):
             monkeypatch.setattr(module, name, path)
     monkeypatch.setattr(releases, "RELEASES_DIR", releases.INSTALL_DIR / "releases")
     monkeypatch.setattr(releases, "OPTIONAL_COMMAND_LINKS", (tmp_path / "pyconsul",))
+    monkeypatch.setattr(unit_order, "OTHER_UNIT_DIRS", (tmp_path,))
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
     monkeypatch.setattr(install, "run_program", system)
     monkeypatch.setattr(systemd, "run_program", system)

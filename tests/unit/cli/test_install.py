@@ -271,3 +271,22 @@ def test_uninstall_keeps_data_and_is_idempotent(system):
     assert systemd.UNIT_FILE.exists()
     assert [run("-remove", own=())[1].split()[0] for _ in range(2)] == ["Removed", "Nothing"]
     assert (system.state, systemd.UNIT_FILE.exists(), install.DATA_DIR.exists()) == ("inactive dead", False, True)
+
+
+@pytest.mark.parametrize("name", ["consul.service", "consul.service.d"])
+def test_unit_has_consuls_name_only_while_that_is_free(system, tmp_path, name):
+    link = systemd.UNIT_FILE.with_name("consul.service")
+    for _ in range(2):
+        assert run()[0] == 0
+        assert link.resolve() == systemd.UNIT_FILE
+    (tmp_path / name).touch()
+    assert run()[0] == 0
+    assert not link.is_symlink()
+    assert "Alias=" not in systemd.UNIT_FILE.read_text()
+
+
+def test_unit_forms_no_ordering_cycle(system):
+    system.after = {systemd.UNIT: "certs.service", "certs.service": "vault.service", "vault.service": "consul.service"}
+    assert run()[0] == 0
+    assert "\nBefore=nomad.service patroni.service\n" in systemd.UNIT_FILE.read_text()
+    assert "Alias=" not in systemd.UNIT_FILE.read_text()

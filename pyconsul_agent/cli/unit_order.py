@@ -1,0 +1,75 @@
+"""Orders the agent's unit before the applications that use it, as far as this machine's other units allow.
+
+systemd stops units in the reverse of their start order. An application can give up its locks and registrations only
+while its agent still runs.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from pathlib import Path
+
+from pyconsul_agent.cli import systemd
+
+OTHER_UNIT_DIRS = (
+    "/run/systemd/system",
+    "/run/systemd/generator",
+    "/run/systemd/generator.late",
+    "/usr/local/lib/systemd/system",
+    "/usr/lib/systemd/system",
+    "/lib/systemd/system",
+)
+
+
+def fit_to_machine(unit: systemd.Unit) -> systemd.Unit:
+    """Return the unit with each ordering that forms no cycle and hides no other unit. Raises Failure.
+
+    systemd breaks a cycle by not starting one of its units. An operator may start the agent after Vault, for example
+    to get a certificate from it.
+    """
+    earlier_units = _earlier_units()
+    is_alias_in_cycle = not earlier_units.isdisjoint((systemd.ALIAS, systemd.UNIT))
+    return dataclasses.replace(
+        unit,
+        before=tuple(name for name in systemd.APPLICATIONS if name not in earlier_units),
+        has_alias=_is_alias_free() and not is_alias_in_cycle,
+    )
+
+
+def update_alias(unit_text: str) -> None:
+    """Create or delete the alias's link, as the unit says. `systemctl enable` would also enable a disabled unit."""
+    link = _alias_link()
+    if systemd.ALIAS_LINE not in unit_text.splitlines():
+        if _is_own_link(link):
+            link.unlink()
+    elif not os.path.lexists(link):
+        link.symlink_to(systemd.UNIT_FILE)
+
+
+def _earlier_units() -> set[str]:
+    """Return the services and targets that the agent starts after, directly or not."""
+    found: set[str] = set()
+    unvisited = {systemd.UNIT}
+    while unvisited:
+        output = systemd.run_program("systemctl", "show", "--value", "--property=After", *sorted(unvisited))
+        unvisited = {name for name in output.split() if name.endswith((".service", ".target"))} - found
+        found |= unvisited
+    return found
+
+
+def _is_alias_free() -> bool:
+    """Return whether Consul has no unit, mask or drop-in here. Its drop-ins would apply to the agent's unit."""
+    for directory in (systemd.UNIT_FILE.parent, *OTHER_UNIT_DIRS):
+        path = Path(directory, systemd.ALIAS)
+        if os.path.lexists(f"{path}.d") or (os.path.lexists(path) and not _is_own_link(path)):
+            return False
+    return True
+
+
+def _alias_link() -> Path:
+    return systemd.UNIT_FILE.with_name(systemd.ALIAS)
+
+
+def _is_own_link(path: Path) -> bool:
+    return path.is_symlink() and path.readlink().name == systemd.UNIT
