@@ -611,6 +611,11 @@ class Raft:
         return {voter_id: max(now - s.peers[voter_id].contact - interval_s, 0.0) for voter_id in voter_ids}
 
     @property
+    def is_handover_term(self) -> bool:
+        """Whether the current term began with a transfer of leadership."""
+        return self._s.handover_term == self._s.term
+
+    @property
     def is_transferring(self) -> bool:
         """Whether this leader is transferring leadership, and is therefore refusing proposals."""
         return self._s.transfer is not None

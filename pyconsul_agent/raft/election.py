@@ -355,6 +355,8 @@ def _decide_vote(
         return False, True
     if request.term > s.term:
         _adopt_term(s, request.term, now)
+    if request.leadership_transfer:
+        s.handover_term = s.term
     if candidate_server is not None and candidate_server.suffrage != Suffrage.VOTER:
         return _deny_vote(s, address, "the candidate is not a voter")
     if s.vote_term == s.term and s.voted_for:
@@ -457,6 +459,7 @@ def handle_timeout_now(s: State, token: int, request: TimeoutNowRequest, now: fl
             s.stalls = min(request.stalls, STALLS_MAX)
             s.stalled_at = now
         _campaign(s, now, last_leader=s.leader_address, from_transfer=True)
+        s.handover_term = s.term
     # The response may be sent before our vote is durable, because it contains neither term nor vote.
     s.reply(token, TimeoutNowResponse(**messages.header(s)))
 

@@ -378,6 +378,8 @@ class State(MutableRecord):
     """The voter IDs of this election's vote requests, by sequence number."""
     refusals: dict[str, VoteRejection] = field(default_factory=dict)
     """Each voter's most recent refusal since we last had a leader, by voter ID. Used only for diagnostics."""
+    handover_term: int = 0
+    """The latest term whose election a leader has asked for. Used only for diagnostics."""
     from_transfer: bool = False
     """Whether this campaign was started by a TimeoutNow.
 

@@ -466,8 +466,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "elections-repeated": Kind(
         severity=WARNING,
-        when="there were four new leaders within 10 minutes. The finding clears when a leader has been "
-        "stable for a minute",
+        when="there were four new leaders within 10 minutes, not counting handovers. The finding clears when a "
+        "leader has been stable for a minute",
         action="Check the servers' disks and load, and the network between them.",
     ),
     "token-missing": Kind(

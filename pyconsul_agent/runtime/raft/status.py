@@ -95,6 +95,11 @@ class RaftStatus:
         return self.running and self._disk.restored.is_set() and self._raft.lease_valid(self._clock.boottime())
 
     @property
+    def is_handover_term(self) -> bool:
+        """Whether the current term began with a transfer of leadership."""
+        return self._raft.is_handover_term
+
+    @property
     def is_transferring(self) -> bool:
         """Whether this leader is transferring leadership, and therefore rejects proposals."""
         return self.running and self._raft.is_transferring

@@ -45,7 +45,7 @@ class CommitProbe:
         self._election_times: deque[float] = deque(maxlen=ELECTIONS_KEPT)
 
     def recent_elections(self) -> int:
-        """Return the number of leader changes within `ELECTIONS_WINDOW_S`, or 0 if the current leader is stable."""
+        """Return the number of unplanned elections within `ELECTIONS_WINDOW_S`, or 0 if the leader is stable."""
         now = self._now()
         if not self._election_times or now - self._election_times[-1] >= LEADER_STABLE_S:
             return 0
@@ -64,7 +64,8 @@ class CommitProbe:
 
     def _note_election(self) -> None:
         if self._raft.leader_id and self._raft.term != self._term:
-            if self._term:
+            was_planned = self._raft.is_handover_term and self._raft.term == self._term + 1
+            if self._term and not was_planned:
                 self._election_times.append(self._now())
             self._term = self._raft.term
             self.stopwatch = Stopwatch()

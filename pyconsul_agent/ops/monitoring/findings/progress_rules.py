@@ -9,7 +9,7 @@ from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.observations import BrokenLink, Observations
 
 ELECTIONS_WARN_THRESHOLD = 4
-"""The number of recent elections that triggers a warning. A rolling restart of three servers causes fewer."""
+"""The number of recent elections that triggers a warning. Handovers do not count."""
 CONNECTION_LIMITS = ("limits.http_max_conns_per_client", "limits.rpc_max_conns_per_client")
 """The limits that lock out every program at an address, unlike a rate limit, which only slows callers down."""
 PROXY_SUMMARIES = {

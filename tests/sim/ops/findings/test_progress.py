@@ -370,11 +370,26 @@ def test_invalid_config_files_are_reported_without_reload():
 
 
 @pytest.mark.heavy
+def test_handovers_are_not_repeated_elections():
+    async def scenario(idle):
+        for _ in range(6):
+            await API(idle.site.env.net, idle.witness).ok("POST /v1/operator/raft/transfer-leader")
+            await asyncio.sleep(10)
+            assert await idle.oracle.findings(idle.witness) == []
+
+    run(scenario)
+
+
+@pytest.mark.heavy
 def test_repeated_elections_are_reported_until_leader_is_stable():
     async def scenario(idle):
         for _ in range(4):
             assert "elections-repeated" not in [finding["Kind"] for finding in await idle.oracle.findings(idle.witness)]
-            await API(idle.site.env.net, idle.witness).ok("POST /v1/operator/raft/transfer-leader")
+            cluster = idle.witness.cluster
+            leader = cluster.leader
+            leader.process.pause()
+            await asyncio.sleep(4)
+            leader.process.resume()
             await asyncio.sleep(15)
         await idle.found("elections-repeated", "warning")
         await idle.until_well(70)
