@@ -35,6 +35,7 @@ It is in /usr/bin because sudo on Red Hat systems does not search /usr/local/bin
 """
 OPTIONAL_COMMAND_LINKS = (Path("/usr/local/bin/pyconsul"), Path("/usr/local/bin/consul"), Path("/usr/bin/consul"))
 """Optional links, which follow the active release if the operator has created them."""
+SYSTEM_PYTHON = Path("/usr/bin/python3")
 DISTRIBUTION_NAME = "pyconsul-agent"
 PACKAGING_TOOLS = ("pip", "setuptools", "wheel")
 EXTRA_PACKAGES = ("botocore", "pyyaml")
@@ -69,10 +70,9 @@ def environment_directory(program: Sequence[str]) -> Path:
 def build(requirements: Sequence[str], active_environment: Path | None, environ: Mapping[str, str]) -> Path:
     """Install into a new directory, with the packages added to `active_environment`. Raises Failure."""
     release = RELEASES_DIR / str(max(map(_release_number, _release_directories()), default=0) + 1)
-    python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
     pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
-        _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot create a virtual environment")
+        _create_environment(release, environ)
         _run([*pip, *requirements], environ, "pip cannot install the new release")
         if DISTRIBUTION_NAME not in _read_installed_packages(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
@@ -87,6 +87,27 @@ def build(requirements: Sequence[str], active_environment: Path | None, environ:
         discard(release)
         raise
     return release
+
+
+def _create_environment(release: Path, environ: Mapping[str, str]) -> None:
+    """Create a virtual environment with the running Python, or else with the system's if that is newer.
+
+    An upgrade of the distribution keeps the earlier Python for a while, but removes its `venv` package.
+    """
+    python = Path(sys.executable).resolve()  # python3.N, which stays the same when the system's default changes
+    try:
+        _run_venv(python, release, environ)
+    except Failure:
+        system_python = SYSTEM_PYTHON.resolve()
+        minor_version = system_python.name.removeprefix("python3.")
+        if not minor_version.isdecimal() or int(minor_version) <= sys.version_info.minor:
+            raise
+        discard(release)
+        _run_venv(system_python, release, environ)
+
+
+def _run_venv(python: Path, release: Path, environ: Mapping[str, str]) -> None:
+    _run([str(python), "-I", "-m", "venv", str(release)], environ, f"{python} cannot create a virtual environment")
 
 
 def _run(command: Sequence[str], environ: Mapping[str, str], error_prefix: str) -> None:

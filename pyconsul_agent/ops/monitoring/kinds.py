@@ -572,7 +572,7 @@ KINDS: Mapping[str, Kind] = {
         severity=WARNING,
         when="the Python interpreter that started the agent no longer exists, for example after an upgrade "
         "of the operating system",
-        action="Install pyconsul again with the current Python before you restart the agent or its machine.",
+        action="Run `sudo scripts/install` in a checkout of pyconsul before you restart the agent or its machine.",
     ),
     "journal-unwritable": Kind(
         severity=WARNING,

@@ -11,6 +11,7 @@ import pytest
 
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.commands import install, install_rollback, install_switch
+from pyconsul_agent.cli.failures import Failure
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
 
@@ -275,3 +276,16 @@ def test_command_runs_from_checkout_without_dependencies():
         [sys.executable, "-S", "-m", "pyconsul_agent", "upgrade", "-help"], cwd=ROOT, capture_output=True
     )
     assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.parametrize(("system_python", "version"), [("python3.99", "2"), ("python3.9", "1")])
+def test_upgrade_uses_a_newer_system_python_if_its_own_lacks_venv(system, monkeypatch, system_python, version):
+    def run(words, environ, failed):
+        if "venv" in words and not words[0].endswith(system_python):
+            raise Failure(failed)
+        fake_pip(words, environ, failed)
+
+    monkeypatch.setattr(releases, "_run", run)
+    monkeypatch.setattr(releases, "SYSTEM_PYTHON", Path(system_python))
+    command("upgrade", "2")
+    assert active() == version
