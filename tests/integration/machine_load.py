@@ -1,9 +1,10 @@
-"""The application on each machine of test_machine_changes.py, which runs this file as a service.
+"""The application on each machine of the tests under systemd, which run this file as a service.
 
-It listens for the check of the service `web`, looks that service up, and writes keys, all at the machine's own agent.
-Each result is a line of JSON. It needs only the standard library.
+It listens for the check of the service `web`, looks it up, reads and watches services, and writes keys, all at the
+machine's own agent. It never retries. Each result is a line of JSON. It needs only the standard library.
 """
 
+import http.client
 import itertools
 import json
 import socket
@@ -40,6 +41,31 @@ def write(key, token):
     return key
 
 
+class HealthReader:
+    """Reads the addresses of a service's passing instances, on a connection that stays open."""
+
+    def __init__(self, service, token, *, waits):
+        self._path = f"/v1/health/service/{service}?passing"
+        self._headers = {"X-Consul-Token": token}
+        self._waits = waits
+        self._index = 0
+        self._connection = http.client.HTTPConnection("127.0.0.1", 8500)
+
+    def __call__(self):
+        try:
+            self._connection.request("GET", f"{self._path}&index={self._index}", headers=self._headers)
+            response = self._connection.getresponse()
+            body = response.read()
+        except OSError:
+            self._connection.close()
+            raise
+        if response.status != 200:
+            raise OSError(f"{response.status} {body}")
+        if self._waits:
+            self._index = response.headers["X-Consul-Index"]
+        return sorted(row["Node"]["Address"] for row in json.loads(body))
+
+
 def repeat(kind, action):
     while True:
         line = {"kind": kind, "began": time.time(), "result": None, "error": ""}
@@ -49,13 +75,17 @@ def repeat(kind, action):
             line["error"] = repr(error)
         sys.stdout.write(json.dumps({**line, "ended": time.time()}) + "\n")
         sys.stdout.flush()
-        time.sleep(PAUSE_S)
+        if line["error"] or not kind.startswith("watch"):
+            time.sleep(PAUSE_S)
 
 
 def main(token):
     keys = (f"load/{time.time_ns()}-{number}" for number in itertools.count())
     threading.Thread(target=repeat, args=("lookup", look_up)).start()
     threading.Thread(target=repeat, args=("write", lambda: write(next(keys), token))).start()
+    threading.Thread(target=repeat, args=("read", HealthReader("web", token, waits=False))).start()
+    for service in ("web", "db"):
+        threading.Thread(target=repeat, args=(f"watch {service}", HealthReader(service, token, waits=True))).start()
     with socket.create_server(("127.0.0.1", 8080)) as server:
         while True:
             server.accept()[0].close()
