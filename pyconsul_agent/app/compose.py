@@ -572,6 +572,10 @@ class Agent:
             name_taken_by=self.delegate.name_taken_by,
         )
 
+    def metrics_text(self) -> str:
+        """Return the metrics that SIGUSR1 prints."""
+        return self._metrics.text()
+
     def host(self) -> Mapping[str, Any]:
         """Return the host information for `/v1/agent/host`."""
         env = self._env

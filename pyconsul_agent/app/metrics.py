@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
@@ -98,6 +99,17 @@ class Metrics:
 
         return self.registry.prometheus() + render_process(self._env.host.resources())
 
+    def text(self) -> str:
+        """Return the last interval with one metric per line, in the format that Consul prints on SIGUSR1."""
+        interval = self.registry.display()
+        lines = []
+        for section in ("Gauges", "Counters", "Samples"):
+            for metric in interval[section]:
+                name = ".".join([metric["Name"], *metric["Labels"].values()])
+                name = re.sub(r"[\s:]", "_", name)
+                lines.append(f"[{interval['Timestamp']}][{section[0]}] '{name}': {_format_values(metric)}\n")
+        return "".join(lines)
+
     def history(self) -> MetricsHistory:
         """Return the last hour of the metrics that the web interface plots."""
         return self.instruments.recorder.history()
@@ -139,6 +151,13 @@ class Metrics:
     def close(self) -> None:
         """Stop monitoring the process."""
         self._env.host.close()
+
+
+def _format_values(metric: Mapping[str, float]) -> str:
+    if "Value" in metric:
+        return f"{metric['Value']:.3f}"
+    names = ("Min", "Mean", "Max", "Stddev", "Sum") if metric["Stddev"] else ("Sum",)
+    return f"Count: {metric['Count']} " + " ".join(f"{name}: {metric[name]:.3f}" for name in names)
 
 
 def create_sinks(options: TelemetryOptions, env: Env, log: Log) -> tuple[StatsdSink, ...]:

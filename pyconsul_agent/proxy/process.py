@@ -15,7 +15,7 @@ from pyconsul_agent.api.registration import Registration
 from pyconsul_agent.env.descriptors import raise_limit
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
-from pyconsul_agent.env.signals import on_signals
+from pyconsul_agent.env.signals import HANGUP, PRINT_METRICS, on_signals
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.proxy.config import WILDCARD_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
@@ -54,7 +54,7 @@ def run(connection: Connection, options: Options, log: Log) -> None:
 
 async def _main(connection: Connection, options: Options, log: Log) -> None:
     signals = asyncio.Semaphore(0)
-    restore_signals = on_signals(lambda word: None if word == "hangup" else signals.release())
+    restore_signals = on_signals(lambda word: None if word in (HANGUP, PRINT_METRICS) else signals.release())
     try:
         async with Consul.of(connection) as consul, Proxy(Caller(consul), log) as proxy:
             await run_until_first_done(_serve(proxy, Caller(consul), options, log), signals.acquire())
