@@ -24,9 +24,9 @@ from pyconsul_agent.serf.queries import CONFLICT_QUERY, QueryHandler
 from pyconsul_agent.serf.reconnect import Reconnector
 from pyconsul_agent.serf.rounds import PeriodicSchedule
 from pyconsul_agent.serf.snapshot import SnapshotRecorder, known_addresses
-from pyconsul_agent.serf.table import MemberTable
+from pyconsul_agent.serf.table import MemberTable, node_tags
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
-from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
+from pyconsul_agent.structs.member import RESTART_TAG, Member, MemberEventKind, MemberStatus
 from pyconsul_agent.swim.effects import (
     DeliverUserMessage,
     Effect,
@@ -450,6 +450,10 @@ class Serf:
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
         """Return whether both nodes' metadata contains the same, non-empty node ID."""
         return same_identity(old_meta, new_meta)
+
+    def is_restarting(self, meta: bytes | None) -> bool:
+        """Return whether a node's metadata announces its planned restart."""
+        return RESTART_TAG in node_tags(meta or b"")
 
     # --- views --------------------------------------------------------------------------------------------------
 

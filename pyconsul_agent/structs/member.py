@@ -7,6 +7,9 @@ from collections.abc import Mapping
 
 from pyconsul_agent.record import Record, field
 
+RESTART_TAG = "pyconsul_restart"
+"""The gossip tag of an agent that is about to restart. It is hidden from member lists."""
+
 
 class MemberStatus(enum.IntEnum):
     """A member's status in serf. The numeric values are sent over RPC and the legacy CLI protocol."""

@@ -43,3 +43,6 @@ class Delegate(Protocol):
 
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
         """Return whether both nodes' metadata contains the same, non-empty node ID."""
+
+    def is_restarting(self, meta: bytes | None) -> bool:
+        """Return whether a node's metadata announces its planned restart."""

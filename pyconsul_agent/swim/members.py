@@ -13,7 +13,7 @@ from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
-from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, SwimConfig
+from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, RESTART_GRACE_S, SwimConfig
 from pyconsul_agent.swim.delegate import Delegate
 from pyconsul_agent.swim.effects import (
     Effect,
@@ -101,6 +101,8 @@ class Membership:
 
         A response or a new alive record clears the entry.
         """
+        self._grace_ends_at: dict[str, float] = {}
+        """When the grace of each restarting node ends. Its next alive record ends the grace earlier."""
         self.contested: set[str] = set()
         """The nodes to probe early, because another address claims their name or a probe was inconclusive."""
         self.gone: dict[Address, str] = {}
@@ -246,6 +248,10 @@ class Membership:
         self._rejected_moves.pop(node.name, None)
         self._port_closed_at.pop(node.name, None)
         self.gone.pop(existing.endpoint, None)
+        if self._delegate.is_restarting(node.meta):
+            self._grace_ends_at[node.name] = now + RESTART_GRACE_S
+        else:
+            self._grace_ends_at.pop(node.name, None)
         if existing.is_gone:
             self._emit(NotifyJoin(node))
         elif (existing.meta or b"") != (node.meta or b"") or existing.endpoint != node.endpoint:
@@ -408,6 +414,8 @@ class Membership:
             existing_node, state=NodeState.SUSPECT, incarnation=message.incarnation, changed_at=now
         )
         suspicion = self.suspicions[existing_node.name] = self._new_suspicion(message.sender, now)
+        if existing_node.name in self._grace_ends_at:
+            suspicion.allow_until(self._grace_ends_at[existing_node.name])
         if now - self._port_closed_at.get(existing_node.name, -REFUSAL_RETENTION_S) < REFUSAL_RETENTION_S:
             self._shorten_suspicion(suspicion)
         self._accept_remembered_move(existing_node.name, now)
@@ -499,11 +507,15 @@ class Membership:
     def merge(self, states: Iterable[PushNodeState], now: float) -> None:
         """Merge a peer's records. Members that it considers dead only become suspects, so that they can refute."""
         for state in states:
+            alive = Alive(state.incarnation, state.name, state.address, state.port, state.meta, state.versions)
             match state.state:
                 case NodeState.ALIVE:
-                    self.handle_alive(
-                        Alive(state.incarnation, state.name, state.address, state.port, state.meta, state.versions), now
-                    )
+                    self.handle_alive(alive, now)
+                case NodeState.SUSPECT if self._delegate.is_restarting(state.meta):
+                    # An unknown suspect is otherwise ignored. A server that has just restarted too could then become
+                    # the leader, and deregister the member as gone, with its sessions.
+                    self.handle_alive(alive, now)
+                    self.handle_suspect(Suspect(state.incarnation, state.name, self.name), now)
                 case NodeState.LEFT:
                     self.handle_dead(Dead(state.incarnation, state.name, state.name), now)
                 case NodeState.DEAD | NodeState.SUSPECT:
@@ -525,6 +537,7 @@ class Membership:
             self.gone.pop(node.endpoint, None)
             self._port_closed_at.pop(node.name, None)
             self._rejected_moves.pop(node.name, None)
+            self._grace_ends_at.pop(node.name, None)
             self.contested.discard(node.name)
         self.ring = [name for name in self.ring if name in self.nodes]
         self._rng.shuffle(self.ring)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from pyconsul_agent.swim.timing import NANOSECONDS_PER_SECOND, suspicion_span_ns
 
 
@@ -23,6 +25,7 @@ class Suspicion:
         self._timeout_max_ns = max_ns
         self._started_at = started_at
         """The start time of the timeout. `backdate`, `restart` and `postpone` adjust it."""
+        self._earliest_deadline = -math.inf
         self.confirmations = 0
         self.is_shortened = False
         """Whether the suspect's host has refused a packet or a connection. Never cleared."""
@@ -34,7 +37,7 @@ class Suspicion:
         timeout_ns = suspicion_span_ns(
             self.confirmations, self._confirmations_needed, self._timeout_min_ns, self._timeout_max_ns
         )
-        self.deadline = self._started_at + timeout_ns / NANOSECONDS_PER_SECOND
+        self.deadline = max(self._earliest_deadline, self._started_at + timeout_ns / NANOSECONDS_PER_SECOND)
 
     def confirm(self, suspector: str) -> bool:
         """Count a confirmation. Return False if it is a duplicate or no more are needed."""
@@ -60,6 +63,11 @@ class Suspicion:
     def restart(self, now: float) -> None:
         """Restart the timeout, because the suspect's response weakens the earlier evidence."""
         self._started_at = now
+        self._set_deadline()
+
+    def allow_until(self, deadline: float) -> None:
+        """Do not expire before `deadline`, whatever the evidence, because the suspect has announced its restart."""
+        self._earliest_deadline = deadline
         self._set_deadline()
 
     def postpone(self, seconds: float) -> None:

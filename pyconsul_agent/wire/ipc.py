@@ -29,7 +29,7 @@ from pyconsul_agent.capabilities import (
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
-from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.member import RESTART_TAG, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, to_plain, unpack
 from pyconsul_agent.wire.msgpack_scanner import ValueScanner
 
@@ -176,7 +176,9 @@ def member_row(member: Member) -> MemberRow:
         name=member.name,
         address=address,
         port=member.port,
-        tags={name: text for name, text in member.tags.items() if name not in (CAPABILITIES_TAG, RELEASE_TAG)},
+        tags={
+            name: text for name, text in member.tags.items() if name not in (CAPABILITIES_TAG, RELEASE_TAG, RESTART_TAG)
+        },
         status=member.status.label,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -17,7 +17,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream, Weights
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.member import Member
+from pyconsul_agent.structs.member import RESTART_TAG, Member
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, GATEWAY_KINDS
 from pyconsul_agent.wire.go import gojson
@@ -44,7 +44,9 @@ class AgentMember(GoStruct):
 def member_json(member: Member, *, with_release: bool = False) -> AgentMember:
     """Return the JSON form of a gossip member. The pyconsul release tag is included only on request."""
     tags = member.tags
-    hidden_tags = (CAPABILITIES_TAG,) if with_release and announced_release(tags) else (CAPABILITIES_TAG, RELEASE_TAG)
+    hidden_tags = [CAPABILITIES_TAG, RESTART_TAG]
+    if not (with_release and announced_release(tags)):
+        hidden_tags.append(RELEASE_TAG)
     return AgentMember(
         name=member.name,
         addr=member.address,

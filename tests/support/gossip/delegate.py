@@ -34,5 +34,8 @@ class NoDelegate:
     def address_allowed(self, address: str) -> bool:
         return True
 
+    def is_restarting(self, meta: bytes | None) -> bool:
+        return False
+
     def same_identity(self, old_meta: bytes | None, new_meta: bytes | None) -> bool:
         return False

@@ -40,6 +40,9 @@ class Upper(NoDelegate):
     def merge_veto(self, nodes):
         return self.veto
 
+    def is_restarting(self, meta):
+        return False
+
     def same_identity(self, old_meta, new_meta):
         old, new = (old_meta or b"").partition(b":")[0], (new_meta or b"").partition(b":")[0]
         return old == new != b""
