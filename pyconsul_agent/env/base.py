@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import random
 import ssl
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Protocol, TypeVar
 
 from pyconsul_agent.env.memory import AgentMemory
@@ -322,6 +322,38 @@ class NoHost:
         """Do nothing: there is nothing to stop."""
 
 
+class KeptSockets:
+    """Carries the sockets of `Env.user_net` through a restart. This base class, as used in simulations, keeps none."""
+
+    async def start_keeping(self, path: str, ports: Collection[int], lifetime_s: float) -> None:
+        """Arrange that these ports stay open for `lifetime_s`, or until they are inherited. Raises OSError."""
+
+    def can_keep(self, transport: asyncio.BaseTransport) -> bool:
+        """Return whether a connection can pass to the next process."""
+        return False
+
+    def keep(self, transport: asyncio.BaseTransport) -> None:
+        """Keep a connection open although its transport closes. Requires `can_keep`."""
+
+    def pause_datagrams(self) -> None:
+        """Leave further datagrams for the next process. Responses can still be sent."""
+
+    def pass_on(self) -> None:
+        """Hand over everything that was kept. Raises OSError."""
+
+    def reserve(self, streams: Sequence[Address], datagrams: Sequence[Address]) -> None:
+        """Open ports that are not served yet, so that their callers wait instead of being refused."""
+
+    async def inherit(self, path: str) -> None:
+        """Take the previous process's sockets. Listening at the same address then uses them. Raises OSError."""
+
+    async def serve_connections(self, factory: Callable[[], asyncio.BaseProtocol], port: int) -> None:
+        """Serve the inherited connections that the present listeners on `port` would accept, and close the others."""
+
+    def close_unused(self) -> None:
+        """Close the sockets that are neither served nor handed over."""
+
+
 class Env(Record):
     """The bundle of interfaces through which an agent accesses the operating system.
 
@@ -347,6 +379,7 @@ class Env(Record):
     hostname: str
     host: Host = field(default_factory=NoHost)
     memory: AgentMemory = field(default_factory=AgentMemory)
+    kept_sockets: KeptSockets = field(default_factory=KeptSockets)
 
     def uuid(self) -> str:
         """Return a random lowercase UUID from the operating system's random source."""
