@@ -17,7 +17,9 @@ PAUSE_S = 0.2
 DNS_TIMEOUT_S = 5.0
 """That of the C library's resolver."""
 WRITE_TIMEOUT_S = 15.0
-QUESTION = bytes.fromhex("000101000001000000000000") + b"\x03web\x07service\x06consul\x00\x00\x01\x00\x01"
+QUESTION = bytes.fromhex("000101000001000000000001") + b"\x03web\x07service\x06consul\x00\x00\x01\x00\x01"
+EDNS = bytes.fromhex("00002904d0000000000000")
+"""Without it, a response has at most three addresses."""
 A_RECORD = bytes.fromhex("00010001000000000004")
 """Type, class, TTL and length, which precede each address in a response."""
 
@@ -26,8 +28,8 @@ def look_up():
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as dns:
         dns.settimeout(DNS_TIMEOUT_S)
         dns.connect(("127.0.0.1", 8600))
-        dns.send(QUESTION)
-        records = dns.recv(512)[len(QUESTION) :].split(A_RECORD)[1:]
+        dns.send(QUESTION + EDNS)
+        records = dns.recv(1232)[len(QUESTION) :].split(A_RECORD)[1:]
     return sorted(socket.inet_ntoa(record[:4]) for record in records)
 
 

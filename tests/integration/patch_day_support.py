@@ -115,7 +115,10 @@ class Site:
             state = self.first.run(f"pyconsul operator autopilot state -token {self.token}").stdout
             return bool(re.search(r"^Failure Tolerance: +1", state, re.MULTILINE))
 
-        wait_for(is_well, "a healthy cluster", timeout_s=SETTLE_S, every_s=2)
+        def last_results() -> list[list[dict]]:
+            return [results_of(machine, started_at)[-3:] for machine in self.members]
+
+        wait_for(is_well, "a healthy cluster", timeout_s=SETTLE_S, every_s=2, detail=last_results)
 
 
 def log_of(machine: Machine, name: str) -> str:
