@@ -66,6 +66,7 @@ class Capability(enum.Enum):
     REMOTE_MAINTENANCE = Support("maintenance and deregistration from another machine", (0, 4, 0))
     SIGNED_NONCES = Support("enrollment requests that cannot be replayed", (0, 4, 0))
     TRIMMED_REMOVALS = Support("a bounded list of revoked machine keys", (0, 4, 0))
+    KEPT_SOCKETS = Support("taking over the sockets of its previous process", (0, 8, 0))
     KEY_EXPIRY = Support("expiring keys", (0, 4, 0), tag="expiry")
     HISTORY_PREFIXES = Support("the cluster-wide list of kept prefixes", (0, 4, 0), tag="prefixes")
     VIRTUAL_IPS = Support("virtual IPs", (0, 4, 0), tag="vips", consul=introduced_in("virtual_ips"))

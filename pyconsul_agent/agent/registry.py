@@ -128,6 +128,10 @@ class Registry:
         self._is_stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
+        self.is_restarting = False
+        """Whether a planned restart keeps applications from updating their TTL checks."""
+        self.excused_s = 0.0
+        """The time that saved TTL checks gain while they are loaded after a planned restart."""
         self.saved_statuses = SavedStatuses(state, self._definitions, persistence, dependencies.clock)
         state.watch(self._wake_aliases)
 
@@ -318,7 +322,7 @@ class Registry:
         probe_task = self._detached_probes.take(identity, lambda: digest(check, row) if check else "")
         saved_state = None
         if check is not None and check.ttl > 0:
-            now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000
+            now_unix = self._dependencies.clock.wall_ns() // 1_000_000_000 - math.ceil(self.excused_s)
             is_restored = not persist or self.saved_statuses.has_status(check, row)
             if is_restored:
                 is_job = seconds(check.ttl) > HEARTBEAT_TTL_S_MAX
@@ -505,7 +509,10 @@ class Registry:
 
     def _ttl_runner(self, identity: str, check: CheckType, saved_state: TTLState | None) -> Coroutine[Any, Any, None]:
         timer = TTLTimer(
-            check, self._report_result, output_bytes_max=output_limit(check, self._settings.output_bytes_max)
+            check,
+            self._report_result,
+            output_bytes_max=output_limit(check, self._settings.output_bytes_max),
+            is_excused=lambda: self.is_restarting,
         )
         if saved_state is not None:
             timer.restore(saved_state.output)

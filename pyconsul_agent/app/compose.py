@@ -26,6 +26,7 @@ from pyconsul_agent.app.ipv6 import with_ipv6_binds
 from pyconsul_agent.app.joins import Joins, missing_servers_error
 from pyconsul_agent.app.metrics import Metrics
 from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
+from pyconsul_agent.app.restart import PlannedRestart
 from pyconsul_agent.app.routes import routes, shortcuts
 from pyconsul_agent.app.settings import (
     dns_config,
@@ -128,6 +129,7 @@ class Agent:
         self._proxies = xds.Proxies()
         self._findings = self._make_findings()
         self._make_interfaces()
+        self._restart = PlannedRestart(options, env, self.delegate, self._http, self._dns, self._log)
         # Watch handlers must not be sent the agent's certificate.
         self._handler_client = factories.make_http_client(env, AgentTLS())
         poster = HTTPPoster(self._handler_client)
@@ -284,6 +286,8 @@ class Agent:
         """
         options = self.options
         self._log.info(options.presented.summary)
+        self._registry.excused_s = self._restart.excused_s
+        self._registry.is_restarting = self._registry.excused_s > 0
         with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.saved_statuses.load()
@@ -304,7 +308,10 @@ class Agent:
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
         self._start_background_tasks(options)
+        await self._restart.wait_until_rejoined(self._tasks)
         await self._open_ports(options)
+        self._registry.excused_s = 0.0
+        self._registry.is_restarting = False
         self._watches.replace_watches(watches)
         self._tasks.start(self._reloader.run(), "reload")
         if self._config_check is not None:
@@ -352,10 +359,12 @@ class Agent:
             await self._http.start(
                 [(host, options.ports.http) for host in options.resolved.http], unix_mode=mode, unix_owner=owner
             )
+            await self._http.serve_inherited(self._env.kept_sockets, options.ports.http)
         if options.ports.https > 0:
             await self._http.start([(host, options.ports.https) for host in options.resolved.https], tls=self._tls)
         if options.ports.dns > 0:
             await self._dns.start([(host, options.ports.dns) for host in options.resolved.dns])
+        self._env.kept_sockets.close_unused()
         if self._ipc is not None:
             await self._ipc.start([(host, options.ports.rpc) for host in options.resolved.rpc])
         if options.ports.grpc > 0 or options.ports.grpc_tls > 0:
@@ -452,6 +461,11 @@ class Agent:
                 self._coordinates_task.cancel()
             await self.delegate.leave()
 
+    async def prepare_restart(self) -> None:
+        """Finish with this machine's applications before `stop`, and tell the cluster that the agent will be back."""
+        self._registry.is_restarting = True
+        await self._restart.begin()
+
     async def stop(self, *, silently: bool = False) -> None:
         """Stop all components in order and release their resources. Idempotent.
 
@@ -459,6 +473,7 @@ class Agent:
         skips both, as a crash would.
         """
         self._log.event("shutdown_requested")
+        self._env.kept_sockets.close_unused()
         await self._tasks.close()
         await self._watches.stop()
         notifications, self._notifications = self._notifications, None

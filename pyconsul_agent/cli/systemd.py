@@ -59,6 +59,7 @@ StateDirectoryMode=0750
 ExecReload=/bin/sh -c "kill -HUP $$MAINPID"
 # This signal stops the agent without leaving its cluster, so its services stay registered during a restart.
 RestartKillSignal=SIGUSR2
+{kill_mode}\
 # Exit with status 0 on a requested stop. By default a server exits with 1, which systemd reports as a failure.
 Environment=PYCONSUL_CLEAN_STOP=1
 Restart=on-failure
@@ -74,6 +75,10 @@ AmbientCapabilities=CAP_NET_BIND_SERVICE
 [Install]
 WantedBy=multi-user.target
 {alias}"""
+_KILL_MODE_TEXT = """\
+# Signal only the agent, which stops its checks. During a restart, another process holds its sockets.
+KillMode=process
+"""
 _ALIAS_TEXT = f"# Units with After={ALIAS} stop before the agent too.\n{ALIAS_LINE}\n"
 _ENROLLMENT_ASSERTION = (
     "# Do not start if the enrollment file is missing, because the agent would run without TLS or ACLs.\n"
@@ -99,6 +104,8 @@ class Unit:
     before: tuple[str, ...] = field(default=APPLICATIONS, compare=False)
     has_alias: bool = field(default=True, compare=False)
     """This and `before` follow from the machine's other units (`unit_order`), so they are never parsed."""
+    keeps_sockets: bool = field(default=True, compare=False)
+    """False for a release that would find kept ports in use. systemd then ends the process that holds them."""
 
     @property
     def command(self) -> list[str]:
@@ -110,6 +117,7 @@ class Unit:
         return GENERATED_MARKER + _UNIT_TEMPLATE.format(
             command=_quote_command(self.command),
             before=" ".join(self.before),
+            kill_mode=_KILL_MODE_TEXT if self.keeps_sockets else "",
             alias=_ALIAS_TEXT if self.has_alias else "",
             assertion=_ENROLLMENT_ASSERTION.format(self.identity_file) if self.identity_file else "",
             group=_DOCKER_GROUP_TEMPLATE.format(self.docker_group) if self.docker_group else "",

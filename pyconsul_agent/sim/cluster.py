@@ -252,10 +252,12 @@ class Node:
             self.process.kill()
         self._on_exit()
 
-    async def stop(self) -> None:
-        """Shut down the agent cleanly without leaving the cluster, and wait for it to exit."""
+    async def stop(self, *, for_restart: bool = False) -> None:
+        """Shut down the agent cleanly without leaving the cluster, and wait for it to exit. A restart is SIGUSR2."""
         if self.process.running:
             self.process.resume()
+            if for_restart and self.agent is not None:
+                await self.process.call(self.agent.prepare_restart)
             self._stop.set()
             await self.process.wait()
         self.started = False

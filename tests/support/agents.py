@@ -130,7 +130,7 @@ class Agent(AgentProcess):
         return done.returncode, done.stdout + done.stderr
 
     def wait_leader(self) -> str:
-        """Wait for startup to finish and return the leader. Before then, HTTP may respond but SIGHUP is ignored."""
+        """Wait for startup to finish and return the leader. HTTP may respond before then."""
         wait_for(lambda: self.out.count(RUNNING) > self._starts_logged, what=f"the start of {self.name}")
         return wait_for(lambda: self.get("/v1/status/leader"), what=f"leader at {self.name}")
 

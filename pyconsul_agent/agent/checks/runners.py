@@ -183,7 +183,16 @@ async def tls_for_check(
 class TTLTimer:
     """The timer of a TTL check, which turns critical if no update arrives in time."""
 
-    def __init__(self, check: CheckType, report: ReportCallback, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> None:
+    def __init__(
+        self,
+        check: CheckType,
+        report: ReportCallback,
+        *,
+        output_bytes_max: int = OUTPUT_BYTES_MAX,
+        is_excused: Callable[[], bool] = bool,
+    ) -> None:
+        """Create the timer. A TTL starts again instead of expiring while `is_excused` is true."""
+        self._is_excused = is_excused
         self._check = check
         self._report = report
         self._output_limit = output_bytes_max
@@ -221,6 +230,8 @@ class TTLTimer:
                     await self._update_event.wait()
             except TimeoutError:
                 if self._update_event.is_set():  # an update arrived in the same loop iteration as the timeout
+                    continue
+                if self._is_excused():
                     continue
                 text = "TTL expired"
                 if self._last_output:

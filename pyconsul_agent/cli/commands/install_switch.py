@@ -43,6 +43,7 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
     install.require_runnable(program)
     unit = dataclasses.replace(old_unit, program=tuple(program), pinned_flags=())
     release = releases.release_of(program, environ)
+    unit = dataclasses.replace(unit, keeps_sockets=release_supports(release, Capability.KEPT_SOCKETS))
     if not context.on("force"):
         refuse_losing_features(context, options, release)
     if options.enrolled is not None and not release_supports(release, Capability.REMEMBERED_ADDRESS):

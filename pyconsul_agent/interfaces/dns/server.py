@@ -22,7 +22,7 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.timeouts import POLL_S, poll_until, sleep, timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -46,6 +46,8 @@ QUERY_DEADLINE_S = 30.0
 TCP_FIRST_QUERY_TIMEOUT_S = 2.0
 TCP_IDLE_TIMEOUT_S = 8.0
 TCP_WRITE_TIMEOUT_S = 2.0
+TCP_LAST_QUERY_S = 0.25
+"""How long a restart waits for a query on an open connection."""
 TCP_PIPELINED_MAX = 16
 TCP_CLIENTS_MAX = 2048
 TCP_CLIENTS_PER_ADDRESS_MAX = 100
@@ -147,6 +149,16 @@ class DNSServer:
     async def _listen_udp(self, host: str, port: int) -> None:
         fast_reply = self._prepared.get if self._prepared is not None else _always_miss
         self._sockets.append(await self._net.questions(fast_reply, self._on_datagram, host, port))
+
+    async def finish_queries(self, deadline: float) -> None:
+        """Stop accepting connections, answer the queries that have been read, and then stop."""
+        while self._listeners:
+            await self._listeners.pop().close()
+        await sleep(POLL_S)  # the task of a connection that was just accepted has yet to start
+        await poll_until(lambda: not self._connections, asyncio.get_running_loop().time() + TCP_LAST_QUERY_S)
+        shortcuts = self._shortcuts
+        await poll_until(lambda: not (self._in_flight or (shortcuts and shortcuts.in_flight_count)), deadline)
+        await self.stop()
 
     async def stop(self) -> None:
         """Stop listening, drop the queries in progress and close all connections. Idempotent."""

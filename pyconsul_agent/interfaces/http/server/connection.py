@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Callable, Hashable
 from typing import Protocol, cast
 
 from pyconsul_agent.env import inline
-from pyconsul_agent.env.base import peer_address
+from pyconsul_agent.env.base import KeptSockets, peer_address
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.env.log import Log
@@ -109,6 +109,7 @@ class Connection(TimedProtocol):
         "_drained",
         "_has_rejected",
         "_in_progress",
+        "_is_last_request",
         "_is_traced",
         "_job",
         "_log_finished",
@@ -138,6 +139,8 @@ class Connection(TimedProtocol):
         """The callback that logs the request being handled by a fast path."""
         self._is_traced = False
         """Whether the client has sent tracing headers. They are then removed before the caches are searched."""
+        self._is_last_request = False
+        """Whether the next response closes the connection, because the agent restarts."""
         self._has_rejected = False
         self._discarded_bytes = 0
         self._closing = False
@@ -193,6 +196,35 @@ class Connection(TimedProtocol):
             self._transport.abort()
         return self._job if self._job is not None and self._job.cancel() else None
 
+    def wind_down(self, sockets: KeptSockets, *, closes_if_idle: bool) -> None:
+        """Take a step toward a restart: end a wait, and keep or close the socket between requests. Call repeatedly."""
+        transport = self._transport
+        if self._closing or transport is None or transport.is_closing():
+            return
+        can_keep = sockets.can_keep(transport)
+        self._is_last_request = not can_keep
+        if self._reader is not None and not self._reader.between:
+            return
+        if can_keep:
+            transport.pause_reading()
+        item, job = self._in_progress, self._job
+        if isinstance(item, Head) and job is not None and item.shorten_wait():
+            self._request_queue.insert(0, item)
+            job.cancel()
+            job.add_done_callback(lambda _: self._start_responding())
+        elif isinstance(item, Response) and item.stream is not None and not item.finite:
+            self._close()
+        elif not (self._busy or self._request_queue or transport.get_write_buffer_size()):
+            if can_keep:
+                sockets.keep(transport)
+            if can_keep or closes_if_idle:
+                self._close()
+
+    @property
+    def has_consistent_read(self) -> bool:
+        """Whether a read with `?consistent` is waiting for its response."""
+        return isinstance(self._in_progress, Head) and self._in_progress.is_consistent_read
+
     def pause_writing(self) -> None:
         self._writable = False
 
@@ -210,7 +242,7 @@ class Connection(TimedProtocol):
         is_request_start = is_idle and (reader is None or reader.between)
         if is_request_start and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
-        if not (is_request_start and self._try_without_parser(data)):
+        if self._is_last_request or not (is_request_start and self._try_without_parser(data)):
             self._parse(data, first=is_idle, alone=is_request_start)
         if self._request_queue:
             self._start_responding()
@@ -531,7 +563,7 @@ class Connection(TimedProtocol):
                 item.stream.discard()
             if item.http10 and response.stream is not None:
                 response.close = True  # HTTP/1.0 has no chunks: the body ends with the connection
-            keep_alive = item.keep_alive and not response.close
+            keep_alive = item.keep_alive and not (response.close or self._is_last_request)
             accept_encoding = item.headers.get("accept-encoding", "")
             method = item.method
         elif item is _CONTINUE_RESPONSE and self._transport is not None:

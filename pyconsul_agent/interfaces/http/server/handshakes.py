@@ -38,6 +38,11 @@ class Handshakes:
             return _NoCertificate(self._timeout_s)
         return _TrackedTLS(self, upper_protocol, context, self._on_finished, server_side=True)
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a handshake is in progress."""
+        return bool(self._under_way)
+
     def close(self) -> None:
         """Abort the handshakes in progress."""
         for tls_layer in list(self._under_way):

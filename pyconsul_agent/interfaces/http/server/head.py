@@ -9,7 +9,7 @@ from collections.abc import Callable, Hashable, Mapping
 
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.http.server.body import BodyStream
-from pyconsul_agent.interfaces.http.server.message import TEXT, Query, Request, Response, text_response
+from pyconsul_agent.interfaces.http.server.message import SHORTEST_WAIT, TEXT, Query, Request, Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Target
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, seconds
@@ -134,6 +134,20 @@ class Head:
         """Whether the request is a blocking query."""
         query = self.target.query if isinstance(self.target, Target) else None
         return self.method == "GET" and query is not None and query.is_blocking
+
+    @property
+    def is_consistent_read(self) -> bool:
+        """Whether the request is a read with `?consistent`."""
+        query = self.target.query if isinstance(self.target, Target) else None
+        return self.method == "GET" and query is not None and "consistent" in query
+
+    def shorten_wait(self) -> bool:
+        """Make a blocking query time out at once, and return whether that has changed the request."""
+        target = self.target
+        if not self.is_blocking or not isinstance(target, Target) or target.query is None:
+            return False
+        self.target = replace(target, query=target.query.with_shortest_wait())
+        return target.query.get("wait") != SHORTEST_WAIT
 
     def without_wait(self) -> Head:
         """Turn this blocking query into one that responds immediately."""

@@ -21,6 +21,7 @@ from pyconsul_agent.wire.go import gojson
 JSON = "application/json"
 TEXT = "text/plain; charset=utf-8"
 
+SHORTEST_WAIT = "1ms"
 BLOCKING_PARAMETERS = ("index", "hash")
 """Parameters that make a read block."""
 TOKEN_HEADERS = ("x-consul-token", "authorization")
@@ -69,6 +70,12 @@ class Query:
         """Return a copy without the parameters that make it block."""
         query = Query("")
         query.pairs = [pair for pair in self.pairs if pair[0] not in BLOCKING_PARAMETERS]
+        return query
+
+    def with_shortest_wait(self) -> Query:
+        """Return a copy whose wait ends at once. It keeps `index`, which some routes use as a cursor."""
+        query = Query("")
+        query.pairs = [*(pair for pair in self.pairs if pair[0] != "wait"), ("wait", SHORTEST_WAIT)]
         return query
 
     def all(self, name: str) -> list[str]:

@@ -20,9 +20,12 @@ TOO_MANY_REQUESTS_RESPONSE = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"
     b"Your IP is issuing too many concurrent connections, please rate limit your calls\n"
 )
-SHUTDOWN_RESPONSE = (
-    b"HTTP/1.1 500 Internal Server Error\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: 26\r\n"
-    b"Connection: close\r\n\r\nthe agent is shutting down"
+_LAST_ERROR_HEAD = (
+    b"HTTP/1.1 500 Internal Server Error\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: %d\r\n"
+    b"Connection: close\r\n\r\n"
+)
+SHUTDOWN_RESPONSE, NO_LEADER_RESPONSE = (
+    _LAST_ERROR_HEAD % len(body) + body for body in (b"the agent is shutting down", b"No cluster leader")
 )
 CONTINUE_RESPONSE = b"HTTP/1.1 100 Continue\r\n\r\n"
 REASON_PHRASES = {status.value: status.phrase for status in HTTPStatus}

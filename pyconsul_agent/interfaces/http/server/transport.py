@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul_agent.env.base import Clock, Listener, Net
+from pyconsul_agent.env.base import Clock, KeptSockets, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
+from pyconsul_agent.env.timeouts import POLL_S, sleep
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.compression import Compressor, RunInWorker
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
@@ -19,7 +20,7 @@ from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
 from pyconsul_agent.interfaces.http.server.head import Head
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import HEAD_BYTES_MAX
-from pyconsul_agent.interfaces.http.server.rendering import SHUTDOWN_RESPONSE
+from pyconsul_agent.interfaces.http.server.rendering import NO_LEADER_RESPONSE, SHUTDOWN_RESPONSE
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.request_log import RequestLog
 from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
@@ -33,6 +34,8 @@ UNIX_MODE = 0o600
 CONNECTIONS_PER_CLIENT_MAX = 200
 CONNECTIONS_MAX = 16_384
 HANDSHAKE_TIMEOUT_S = 5.0
+LAST_REQUEST_S = 0.25
+"""How long an idle connection that a restart must close may still send a request, which may be on its way."""
 
 
 class HTTPServer:
@@ -121,6 +124,32 @@ class HTTPServer:
             else:
                 listener = await self._net.listen(factory, host, port)
             self._listeners.append(listener)
+
+    async def serve_inherited(self, sockets: KeptSockets, port: int) -> None:
+        """Serve the previous process's plain connections. Call this before any HTTPS listener is started."""
+        await sockets.serve_connections(lambda: Connection(self), port)
+
+    async def finish_requests(self, sockets: KeptSockets, deadline: float) -> None:
+        """Stop accepting, respond to what has been read, and then stop. What is unfinished at `deadline` gets a 500."""
+        loop = asyncio.get_running_loop()
+        while self._listeners:
+            await self._listeners.pop().close()
+        closes_idle_at = loop.time() + LAST_REQUEST_S
+        while loop.time() < deadline:
+            await sleep(POLL_S)
+            is_late = loop.time() >= closes_idle_at
+            for connection in list(self._connections):
+                connection.wind_down(sockets, closes_if_idle=is_late)
+            has_handshakes = any(handshakes.is_busy for handshakes in self._handshakes)
+            if not self._connections and (is_late or not has_handshakes):
+                break
+        await self.stop()
+
+    def fail_consistent_reads(self) -> None:
+        """Respond to the waiting consistent reads with a 500. Go's client would repeat one whose connection closed."""
+        for connection in list(self._connections):
+            if connection.has_consistent_read:
+                connection.end(NO_LEADER_RESPONSE)
 
     async def stop(self, *, silently: bool = False) -> None:
         """Stop listening and close all connections. Requests in flight are cancelled, with a 500 unless `silently`."""
