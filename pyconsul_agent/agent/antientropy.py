@@ -120,6 +120,8 @@ class AntiEntropy:
         self._restore_count = 0
         self._on_reported: Callable[[], None] | None = None
         """Set while the leader waits for a full sync."""
+        self.on_registrations_changed: Callable[[], None] = lambda: None
+        """Called when the catalog has accepted a registration, a deregistration or maintenance, but not a result."""
         self._refusals: dict[EntryKey, str] = {}
         self.is_node_denied = False
         """Whether ACLs denied the last attempt to register the node."""
@@ -396,6 +398,8 @@ class AntiEntropy:
         except NotRegistered:
             if not write.is_deregistration:
                 raise
+        if write.services or write.is_deregistration or write.adds_check:
+            self.on_registrations_changed()
         self._state.mark_synced(write)
         self._record_outcome(write, None)
         self._log_synced(write)

@@ -70,6 +70,8 @@ class CheckEntry(MutableRecord):
     from_config: bool = False
     deferred: bool = False
     critical_since: float | None = None
+    is_updated: bool = False
+    """Whether the check has changed since its registration."""
     has_result: bool = False
     refused: bool = False
 
@@ -81,6 +83,8 @@ class SyncRequest(Record):
     node: bool = False
     services: tuple[str, ...] = ()
     checks: tuple[str, ...] = ()
+    adds_check: bool = False
+    """Whether this write registers a single check, such as that of maintenance, instead of updating it."""
 
     @property
     def is_deregistration(self) -> bool:
@@ -252,6 +256,7 @@ class LocalState:
             return False
         same_status = entry.check.status == status
         entry.check = replace(entry.check, status=status, output=output)
+        entry.is_updated = True
         if same_status and defer_output:
             if entry.deferred:
                 return False
@@ -445,7 +450,7 @@ class LocalState:
             check=entry.check,
             skip_node_update=self.node_in_sync,
         )
-        return SyncRequest(request, checks=(identity,))
+        return SyncRequest(request, checks=(identity,), adds_check=not entry.is_updated)
 
     def _removal_sync_request(
         self, entry: ServiceEntry | CheckEntry, *, service_id: str = "", check_id: str = ""

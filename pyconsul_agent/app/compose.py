@@ -258,6 +258,7 @@ class Agent:
         self._http = factories.make_http(options, env, self._pipeline, shortcut_parts, log)
         self._logs.watch_debug(self._http.set_request_logging)
         self._dns = factories.make_dns(options, env, node, self._cache, tokens, self._metrics, log)
+        self._sync.on_registrations_changed = self._on_registrations_changed
         self._ipc = None
         if options.ports.rpc > 0:
             self._ipc = factories.make_ipc(options, env, node, self._ipc_actions(), tokens, refusals, log)
@@ -609,6 +610,10 @@ class Agent:
         self._pipeline.invalidate_responses()
         self._dns.reload(dns_config(self.options, self._own_tokens))
         self._sync.tokens_changed()
+
+    def _on_registrations_changed(self) -> None:
+        if isinstance(self.delegate, ClientNode) or not self.delegate.is_leader:
+            self._dns.note_own_change()
 
     def _on_user_event(self, event: UserEvent) -> None:
         self._user_events.handle(event)

@@ -97,6 +97,11 @@ class ServerDelegate(LanMember):
         """Save or restore the state for this agent."""
         return await self._snapshots.answer(request, archive)
 
+    @property
+    def is_leader(self) -> bool:
+        """Whether this server leads."""
+        return self._raft.is_leader
+
     def local_leader_address(self) -> str | None:
         """Return the leader's address, or None while reads are rate-limited, which a cache must not bypass."""
         return None if self._service.limiter.limits_reads else self._raft.leader_address

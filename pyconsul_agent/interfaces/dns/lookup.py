@@ -18,6 +18,7 @@ from pyconsul_agent.interfaces.dns import large, resolve
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome
+from pyconsul_agent.interfaces.dns.own_changes import OwnChanges
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, random_indexes
 from pyconsul_agent.interfaces.dns.resolve import AnswerRecords, RecordContext
 from pyconsul_agent.rate import TokenBucket
@@ -119,12 +120,14 @@ class Lookups:
         *,
         cache: Cache | None = None,
         local: LocalCatalog | None = None,
+        own_changes: OwnChanges | None = None,
         stale: Callable[[], None] = lambda: None,
     ) -> None:
         """Set up the lookups. `stale` is called for each reply that is built from stale data."""
         self.config = config
         self._on_stale_read = stale
         self._cache = cache
+        self._own_changes = own_changes
         self._local_catalog = local
         self._caller = caller
         self._clock = clock
@@ -199,7 +202,10 @@ class Lookups:
         set_frozen_fields(request, token=config.token, allow_stale=config.allow_stale)
         try:
             reply = None
-            if config.use_cache and may_cache:
+            own_changes = self._own_changes
+            if own_changes is not None and own_changes.is_recent() and self._may_lag(method.name, request):
+                reply = await own_changes.ask_leader(method, request)
+            if reply is None and config.use_cache and may_cache:
                 reply = await self._read_cached(method, request)
             if reply is None:
                 reply = await self._caller.call(method, request)
@@ -211,6 +217,13 @@ class Lookups:
             return reply
         except RPCError as error:
             raise self._failure_for(method.name, error) from error
+
+    def _may_lag(self, method_name: str, request: QueryOptions) -> bool:
+        """Return whether a read could briefly miss this agent's change. A cached prepared query has its own age."""
+        config = self.config
+        if getattr(request, "datacenter", "") != config.datacenter:
+            return False
+        return method_name != PREPARED_QUERY_EXECUTE.name if config.use_cache else config.allow_stale
 
     def _failure_for(self, method: str, error: RPCError) -> Failed:
         if isinstance(error, _NOT_FOUND_ERRORS):

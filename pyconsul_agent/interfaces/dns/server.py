@@ -29,6 +29,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import CatalogReader
 from pyconsul_agent.interfaces.dns.finish import pack_outcome_in_steps, refused_reply, servfail_reply
 from pyconsul_agent.interfaces.dns.lookup import Lookups, Unanswered
+from pyconsul_agent.interfaces.dns.own_changes import OwnChanges
 from pyconsul_agent.interfaces.dns.recursor import Recursor
 from pyconsul_agent.interfaces.dns.recursor_health import RecursorHealth
 from pyconsul_agent.interfaces.dns.reply_cache import LocalCatalog, PreparedReplies, reply_source
@@ -106,8 +107,18 @@ class DNSServer:
         self._prepared = PreparedReplies(local, random, clock, meter, budget) if local is not None else None
         self._log = log
         self._recursor = Recursor(net, config, token_bytes, log, RecursorHealth(clock.monotonic, log))
+        self._own_changes = OwnChanges(caller, clock, log)
         self._lookups = Lookups(
-            caller, config, clock, random, self._recursor, log, cache=cache, local=local, stale=meter.record_stale
+            caller,
+            config,
+            clock,
+            random,
+            self._recursor,
+            log,
+            cache=cache,
+            local=local,
+            own_changes=self._own_changes,
+            stale=meter.record_stale,
         )
         self._shortcuts: DNSShortcuts | None = None
         if reads is not None:
@@ -130,6 +141,12 @@ class DNSServer:
     def failing_recursors(self) -> dict[str, str]:
         """Return the recursors that keep failing, with their last errors."""
         return self._recursor.failing()
+
+    def note_own_change(self) -> None:
+        """Make the next answers show a change that this agent has just made at the leader."""
+        self._own_changes.note()
+        if self._prepared is not None:
+            self._prepared.clear()
 
     def reload(self, config: DNSConfig) -> None:
         """Apply a new configuration, starting with the next query."""
@@ -180,6 +197,8 @@ class DNSServer:
     def _on_datagram(self, data: bytes, from_: Address, send: Send) -> None:
         """Handle one datagram without blocking."""
         shortcuts = self._shortcuts if self._has_room else None
+        if self._own_changes.recent_until and self._own_changes.is_recent():
+            shortcuts = None
         query = parse_simple_query(data) or parse_query(data)
         if shortcuts is None or not isinstance(query, Query) or not shortcuts.try_handle(query, data, from_, send):
             self._answer(query, data, from_, partial(_send_if_any, send), tcp=False)
