@@ -240,6 +240,21 @@ class Cache:
         except PermissionRevoked:
             return await self.get(kind, replace(request, min_query_index=0))
 
+    def peek(self, key: bytes, secret: str) -> Any:
+        """Return what `get` would return at once for a non-blocking request of a refreshed kind, or else None."""
+        slot = self._slots.get(key)
+        if slot is None or not slot.entry.valid:
+            return None
+        if self._tokens is not None:
+            try:
+                caller = self._tokens.resolve_nowait(secret)
+            except TokenNotFound:
+                return None
+            if caller is None or not _may_use_entry(caller, slot.rights):
+                return None
+        entry = self._table.find(key, self._clock.monotonic())
+        return None if entry is None else entry.value
+
     def _log_overflow(self) -> None:
         self._overflow_log.emit((), entries=len(self._table), limit_mib=self._budget.replies_bytes_max // MIB)
 

@@ -123,7 +123,17 @@ class DNSServer:
         self._shortcuts: DNSShortcuts | None = None
         if reads is not None:
             self._shortcuts = DNSShortcuts(
-                reads, rows, config, clock, random, log, meter, self._prepared, self._answer_on_general_path, budget
+                reads,
+                rows,
+                config,
+                clock,
+                random,
+                log,
+                meter,
+                self._prepared,
+                self._answer_on_general_path,
+                budget,
+                cache,
             )
         self._sockets: list[Datagrams] = []
         self._listeners: list[Listener] = []

@@ -1,7 +1,8 @@
 """Serves UDP queries for a service or a node through the fast path in `agent.read_shortcuts`.
 
-A server reads its own rows. If the catalog is on another agent, each query makes an RPC. As long as the rows are
-unchanged, the answer is assembled as in `reply_cache`. Answers from new rows are built by `direct`.
+A server reads its own rows. If the catalog is on another agent, each query makes an RPC or, with `use_cache`, reads the
+agent's cache. As long as the rows are unchanged, the answer is assembled as in `reply_cache`.
+Answers from new rows are built by `direct`.
 Errors, stale replies, host names and service mesh names go through the handlers in `lookup`.
 """
 
@@ -12,6 +13,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
+from pyconsul_agent.agent.cache import Cache, cache_key
 from pyconsul_agent.agent.read_shortcuts import (
     SUSPENDING_CALLER,
     NeedsGeneralPath,
@@ -28,7 +30,7 @@ from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.direct import Answer, CatalogReader, DirectAnswers
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_outcome
-from pyconsul_agent.interfaces.dns.lookup import Lookups
+from pyconsul_agent.interfaces.dns.lookup import CACHE_TYPES, Lookups
 from pyconsul_agent.interfaces.dns.reply_cache import (
     ENTRY_BYTES,
     PREBUILT_INSTANCES_MAX,
@@ -44,6 +46,7 @@ from pyconsul_agent.structs.catalog import NodeServices
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S, DNSMeter
 from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import CachedReply
@@ -70,7 +73,19 @@ class _NoRecursion:
 class _KnownLookup:
     """A lookup with its RPC, and the DNS replies that were prepared from its latest result."""
 
-    __slots__ = ("call", "instances", "is_direct", "is_plain", "is_repeated", "kept", "plan", "replies", "size")
+    __slots__ = (
+        "cache_key",
+        "cached_value",
+        "call",
+        "instances",
+        "is_direct",
+        "is_plain",
+        "is_repeated",
+        "kept",
+        "plan",
+        "replies",
+        "size",
+    )
 
     def __init__(self, plan: LookupPlan, is_direct: bool, is_repeated: bool) -> None:
         self.plan = plan
@@ -78,6 +93,8 @@ class _KnownLookup:
         self.is_repeated = is_repeated
         self.is_plain = True
         self.call: tuple[Method[Any, Any], bytes] | None = None
+        self.cache_key = b""
+        self.cached_value: object = None
         self.reset(None, None)
 
     def reset(self, cached_reply: CachedReply | None, instances: Sequence[CheckServiceNode] | None) -> None:
@@ -112,7 +129,9 @@ class DNSShortcuts:
         prepared_replies: PreparedReplies | None,
         general_path: Callable[[bytes, Address, Send], None],
         budget: CacheBudget,
+        cache: Cache | None,
     ) -> None:
+        self._cache = cache
         self._reads = fast_path
         self._rows = rows
         self._clock = clock
@@ -140,10 +159,16 @@ class DNSShortcuts:
         """Answer or forward a query. Return False if the fast path cannot handle it."""
         config = self._config
         started_at = self._clock.monotonic()
-        if query.name is None or config.use_cache or len(data) > QUESTION_BYTES_MAX:
+        if query.name is None or len(data) > QUESTION_BYTES_MAX:
             return False
         plan = self._direct_answers.plan(query.name.lower(), query.type)
         try:
+            if config.use_cache and isinstance(plan, LookupPlan) and (self._rows is None or not config.allow_stale):
+                if (cached_reply := self._reply_from_cache(query, plan)) is None:
+                    return False
+                send(data[:2] + cached_reply)
+                self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
+                return True
             if isinstance(plan, LookupPlan) and self._reads.forwards(config.allow_stale):
                 lookup = self._get_or_create_lookup(plan, query)
                 if not lookup.is_plain:
@@ -170,6 +195,33 @@ class DNSShortcuts:
         return True
 
     # --- at this agent --------------------------------------------------------------------------------------------
+
+    def _reply_from_cache(self, query: Query, plan: LookupPlan) -> bytes | None:
+        """Return the DNS reply without its ID, or None if the general path must fill or check the agent's cache.
+
+        Raises NeedsGeneralPath or CannotPack.
+        """
+        lookup = self._get_or_create_lookup(plan, query)
+        if self._cache is None or not lookup.is_direct:
+            return None
+        if not lookup.cache_key:
+            read = self._read(query, plan)
+            lookup.cache_key = cache_key(CACHE_TYPES[read.method.name], read.request)
+        value = self._cache.peek(lookup.cache_key, self._config.token)
+        if value is None:
+            return None
+        if value is not lookup.cached_value:
+            instances = getattr(value, "nodes", None) or ()
+            if len(instances) > LARGE_ROW_COUNT:
+                return None
+            lookup.reset(None, instances)
+            lookup.cached_value = value
+        elif (build_reply := lookup.replies.get(_question_key(query))) is not None:
+            return build_reply()
+        if (answer := self._answer_directly(lookup, query, value)) is None:
+            return None
+        self._prepare_replies(lookup, query, answer[1])
+        return answer[0][2:]
 
     def _answer_locally(self, query: Query, plan: plans.Plan) -> Answer | None:
         """Answer a query from this agent's own data if possible. Raises NeedsGeneralPath or CannotPack."""
