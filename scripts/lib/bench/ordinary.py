@@ -1,8 +1,9 @@
 """Measure a cluster that is not saturated: `scripts/bench ordinary [OPTIONS] [CASE...]`.
 
 The clusters and their data are those of `scripts/bench varied`. Every figure is a cost, so a ratio above 1 favors this
-checkout. `single` sends one request at a time through the client agent, with pauses. `neighbor` does the same while
-16 connections list all checks. `checks` runs 50 HTTP checks a second, and then 50 HTTPS checks.
+checkout. `single` sends one request at a time through the client agent, with pauses. Most of them are the first for
+their name. `in-use` sends them for 30 names that were asked before, while the catalog changes. `neighbor` is `single`
+while 16 connections list all checks. `checks` runs 50 HTTP checks a second, and then 50 HTTPS checks.
 """
 
 from __future__ import annotations
@@ -31,9 +32,11 @@ from scripts.lib.bench.ways import CLIENT
 from scripts.lib.bench.workload import by_hand, enrolled, secured
 from tests.support.processes import DNS_PORT, HTTP_PORT
 
-CASE_NAMES = ("idle", "changes", "single", "checks", "neighbor")
+CASE_NAMES = ("idle", "changes", "single", "in-use", "checks", "neighbor")
 PAUSE_S = 0.02
 SETTLE_S = 10.0
+NAMES_IN_USE = 30
+WARM_UP_S = 3.0
 CHECK_COUNT = 50
 COOKIE_OPTION = 10
 
@@ -92,7 +95,7 @@ def http_ms(site: BusySite, connection: HTTPConnection, path: str, body: str | N
     return (time.monotonic() - started_at) * 1000
 
 
-def single(site: BusySite, seconds: float) -> Costs:
+def single(site: BusySite, seconds: float, name_count: int = 0, pause_s: float = PAUSE_S) -> Costs:
     def new_value() -> str:
         return base64.b64encode(site.random.randbytes(96)).decode()
 
@@ -113,9 +116,16 @@ def single(site: BusySite, seconds: float) -> Costs:
         }
         while time.monotonic() < deadline:
             for name, timer in timers.items():
-                samples[name].append(timer(f"s{site.random.randrange(site.services)}"))
-                time.sleep(PAUSE_S)
+                samples[name].append(timer(f"s{site.random.randrange(name_count or site.services)}"))
+                time.sleep(pause_s)
     return {f"{name}, ms": median(values) for name, values in samples.items()}
+
+
+def in_use(site: BusySite, seconds: float) -> Costs:
+    name_count = min(NAMES_IN_USE, site.services)
+    single(site, WARM_UP_S, name_count, pause_s=0)
+    with site.changing():
+        return single(site, seconds, name_count)
 
 
 def neighbor(site: BusySite, seconds: float) -> Costs:
@@ -217,6 +227,7 @@ def main(arguments: list[str]) -> int:
         sites = side_by_side(builds, start)
         time.sleep(SETTLE_S)
         cases: dict[str, Case] = {"idle": idle, "changes": changes, "single": single, "neighbor": neighbor}
+        cases["in-use"] = in_use
         cases["checks"] = partial(checks, {"HTTP": http_url, "HTTPS": https_url})
         for name in args.cases or CASE_NAMES:
             rows = list(measure(name, cases[name], sites, args.rounds, args.seconds))
