@@ -252,7 +252,21 @@ def run_delete(context: Context, arguments: Sequence[str]) -> int:
     if not context.api().perform(f"Error! Did not delete {noun} {key}", delete_call) and context.on("cas"):
         return context.print_error(f"Error! Did not delete key {key}: CAS failed")
     context.print_line(f"Success! Deleted {'keys with prefix' if context.on('recurse') else 'key'}: {key}")
+    if key.endswith("/") and not context.on("recurse"):
+        _warn_of_remaining_keys(context, key)
     return 0
+
+
+def _warn_of_remaining_keys(context: Context, prefix: str) -> None:
+    """Point out that deleting a directory's own key left the keys under it. compat: Consul only reports success."""
+    advice = "To delete a whole tree, pass -recurse."
+    try:
+        names = _rows(context.api().reply(call(read_names, prefix, "/", {})))
+    except APIError as error:
+        context.print_error(f"Warning: cannot tell whether keys remain under {quote(prefix)}: {error}\n{advice}")
+        return
+    if names:
+        context.print_error(f"Warning: the keys under {quote(prefix)} were not deleted. {advice}")
 
 
 # --- export --------------------------------------------------------------------------------------------------------
