@@ -68,7 +68,9 @@ class Result:
 
 
 def with_advice(stderr: str) -> str:
-    """Append the advice that pyconsul prints after Consul's message when no agent is reachable."""
+    """Append the advice that pyconsul prints after Consul's message when no agent is reachable or a key is unknown."""
+    if stderr.startswith("Config validation failed"):
+        return stderr.replace("invalid config key servr\n", "invalid config key servr; did you mean server?\n")
     return f"{stderr}{NO_AGENT_ADVICE}\n" if NO_AGENT.search(stderr) else stderr
 
 

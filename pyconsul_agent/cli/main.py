@@ -27,6 +27,8 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 SELF_DIAGNOSING_COMMANDS = ("install", "upgrade", "troubleshoot")
 """The commands that give their own advice if they cannot reach the agent, or if it refuses a request."""
 EXPLAIN_A_MISSING_TOKEN = ("apply", "export", "ui")
+SYNONYMS = {"set": ("put", "write", "update")}
+"""The commands that a word may mean. They take precedence over commands that are only spelled similarly."""
 
 
 def main(
@@ -270,7 +272,9 @@ def _missing_command_message(usage: str, program: str, group: str, argv: Sequenc
         return usage
     from difflib import get_close_matches
 
-    suggestions = get_close_matches(argv[0], [name.split()[-1] for name in _list_subcommands(group)])
+    names = [name.split()[-1] for name in _list_subcommands(group)]
+    synonyms = [name for name in SYNONYMS.get(argv[0], ()) if name in names]
+    suggestions = synonyms or get_close_matches(argv[0], names)
     parent = f"{program} {group}".strip()
     hint = f"Did you mean {' or '.join(suggestions)}?" if suggestions else f"`{parent} -help` lists the commands."
     command_text = without_join_tokens(f"{parent} {argv[0]}")

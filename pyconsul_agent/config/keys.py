@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from difflib import get_close_matches
 from typing import Any
@@ -54,6 +55,17 @@ def similar_keys(name: str) -> list[str]:
         keys_by_suffix.setdefault(key_name.rpartition(".")[2], []).append(key_name)
     close_suffixes = get_close_matches(name.rpartition(".")[2], keys_by_suffix, 1, cutoff=0.75)
     return keys_by_suffix[close_suffixes[0]][:3] if close_suffixes else get_close_matches(name, names)
+
+
+def with_key_suggestions(message: str) -> str:
+    """Return a configuration error's message with a similar key after each unknown one."""
+    return re.sub(r"(?<=invalid config key )[\w.]+$", _with_suggestion, message, flags=re.M)
+
+
+def _with_suggestion(key: re.Match[str]) -> str:
+    # Service and check fields are not configuration keys.
+    suggestions = [] if key[0].startswith(("service.", "check.")) else similar_keys(key[0])
+    return f"{key[0]}; did you mean {suggestions[0]}?" if suggestions else key[0]
 
 
 def keys_needing_restart(running_options: Options, reloaded_options: Options) -> list[str]:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
@@ -105,19 +104,11 @@ def build_options(config: Mapping[str, Any], env: Env) -> Options:
     try:
         values, warnings = check(config)
     except ConfigError as error:
-        raise ConfigError(
-            re.sub(r"(?<=invalid config key )[\w.]+$", _with_suggestion, str(error), flags=re.M)
-        ) from None
+        from pyconsul_agent.config.keys import with_key_suggestions
+
+        raise ConfigError(with_key_suggestions(str(error))) from None
     sources = Sources(flags=merge([DEFAULTS, values]), dev_mode=not values.get("data_dir"), warnings=warnings)
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
-
-
-def _with_suggestion(key: re.Match[str]) -> str:
-    from pyconsul_agent.config.keys import similar_keys
-
-    # Service and check fields are not configuration keys.
-    suggestions = [] if key[0].startswith(("service.", "check.")) else similar_keys(key[0])
-    return f"{key[0]}; did you mean {suggestions[0]}?" if suggestions else key[0]
 
 
 class Instance:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.failures import fail_on_error
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import ConfigError
 
@@ -46,6 +47,17 @@ def validate_options(
     return options, warnings + preflight.preflight_warnings(options, env)
 
 
+@contextmanager
+def _fail_on_config_error() -> Iterator[None]:
+    """Convert a ConfigError into a Failure. compat: Consul suggests nothing for an unknown key."""
+    try:
+        yield
+    except ConfigError as error:
+        from pyconsul_agent.config.keys import with_key_suggestions
+
+        raise Failure(f"Config validation failed: {with_key_suggestions(str(error))}") from None
+
+
 def run(context: Context, paths: Sequence[str]) -> int:
     """Report whether the configuration files are valid.
 
@@ -54,7 +66,7 @@ def run(context: Context, paths: Sequence[str]) -> int:
     if not paths:
         return context.print_error("Must specify at least one config file or directory")
     defaults = {"data_dir": context.text("data-dir")} if context.text("data-dir") else {}
-    with fail_on_error("Config validation failed", ConfigError):
+    with _fail_on_config_error():
         warnings = collect_warnings(context, paths, context.text("config-format"), **defaults)
     if not context.on("quiet"):
         for warning in warnings:
@@ -69,7 +81,7 @@ def run_configtest(context: Context, arguments: Sequence[str]) -> int:
     paths = [path for flag in ("config-file", "config-dir") for path in context.flag_values(flag)]
     if not paths:
         return context.print_error("Must specify config using -config-file or -config-dir")
-    with fail_on_error("Config validation failed", ConfigError):
+    with _fail_on_config_error():
         collect_warnings(context, paths, "")
     return 0
 

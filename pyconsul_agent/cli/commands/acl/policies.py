@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.review import lint_policy
@@ -66,6 +67,18 @@ def _show(context: Context, policy: Row) -> None:
     context.err.writelines(f"Warning: {warning}\n" for warning in warnings)
 
 
+def _write(context: Context, error_prefix: str, policy_id: str | None, policy: Row) -> Row:
+    """Write a policy, and return it as stored. compat: if -rules names a file without @, the error says so."""
+    try:
+        return dict(request_json(context, error_prefix, write_request("policy", policy_id, policy)))
+    except Failure as failure:
+        rules = context.text("rules")
+        is_literal = rules == policy.get("Rules")
+        if is_literal and (rules.endswith((".hcl", ".json")) or os.path.isfile(rules)):
+            raise Failure(f"{failure}\nTo read the rules from a file, put @ before its name: -rules @{rules}") from None
+        raise
+
+
 def _create(context: Context, arguments: Sequence[str]) -> None:
     required_flag(context, "name", f"Missing require '-name' flag\n{context.usage}")
     error_prefix = "Error loading rules: "
@@ -75,7 +88,7 @@ def _create(context: Context, arguments: Sequence[str]) -> None:
     if context.text("from-token"):
         rules = translate_legacy_rules(rules_of_token(context, rules, error_prefix), error_prefix)
     policy = fields_from_flags(context, FLAG_BY_FIELD) | {"Rules": rules}
-    _show(context, request_json(context, "Failed to create new policy", write_request("policy", None, policy)))
+    _show(context, _write(context, "Failed to create new policy", None, policy))
 
 
 def _read_stored(context: Context, policy_id: str) -> Row:
@@ -102,7 +115,7 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
     if "rules" in context.given:
         policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
     error_prefix = f"Error updating policy {quote(policy_id)}"
-    policy = request_json(context, error_prefix, write_request("policy", policy_id, policy))
+    policy = _write(context, error_prefix, policy_id, policy)
     _show(context, policy)
     report_removed(context, "datacenters", stored_policy.get("Datacenters"), policy.get("Datacenters"))
     if stored_policy.get("Rules") and not policy["Rules"]:
