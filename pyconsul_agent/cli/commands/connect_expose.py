@@ -76,8 +76,10 @@ def _find_or_add(parent: dict[str, Any], field: str, key: str, value: object) ->
 
 def _create_intention(context: Context, api: API, gateway: str, service: str) -> int:
     pair = f'"{gateway}" -> "{service}"'
+    # A follower may not have a new denial yet, and the write below would replace it.
+    read = call(Intentions.get, gateway, service).with_query({"stale": False})
     with fail_on_error("Error setting up the intention", APIError):
-        if (existing_intention := api.json(call(Intentions.get, gateway, service), absent=404)) is not None:
+        if (existing_intention := api.json(read, absent=404)) is not None:
             denies = existing_intention.get("Action") == "deny"
             context.print_line(
                 f"Intention already exists for {pair}" + (", and denies the connection" if denies else "")

@@ -340,14 +340,13 @@ def _token_name(token: Document) -> str:
 def _apply_change(api: API, change: Change, body: Document | None, stored_object: Document | None) -> None:
     """Write or delete one object.
 
-    The API has no check-and-set for ACLs, so the object's index is rechecked just before the write.
+    The API has no check-and-set for ACLs, so the object is read again just before the write.
     """
     try:
         if stored_object is None:
             api.body(command_calls.acl_object("PUT", change.kind, "", body))
             return
-        current_row = api.json(command_calls.acl_object("GET", change.kind, stored_object["ID"]), absent=404)
-        if current_row is None or current_row["ModifyIndex"] != stored_object["ModifyIndex"]:
+        if _has_changed(api, change.kind, stored_object):
             raise Conflict(str(change))
         api.body(command_calls.acl_object("DELETE" if body is None else "PUT", change.kind, stored_object["ID"], body))
     except APIError as error:
@@ -357,3 +356,15 @@ def _apply_change(api: API, change: Change, body: Document | None, stored_object
         if has_code(error, ErrorCode.UNKNOWN_TOKEN) and check_permissions(api, [("acl", "", "read")])[0]:
             raise Conflict(str(change)) from None
         raise
+
+
+def _has_changed(api: API, kind: str, stored_object: Document) -> bool:
+    """Return whether a policy or role has changed or gone since the plan read it. Raises APIError."""
+    read = command_calls.acl_object("GET", kind, stored_object["ID"])
+    compared_field = "ModifyIndex"
+    # In a secondary datacenter, the plan read a replica, which may lag behind and has its own indexes.
+    if primary := api.json(call(ACL.replication)).get("SourceDatacenter"):
+        read = read.with_query({"dc": primary})
+        compared_field = "Hash"
+    current_row = api.json(read, absent=404)
+    return current_row is None or current_row[compared_field] != stored_object[compared_field]

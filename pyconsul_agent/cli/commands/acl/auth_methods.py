@@ -16,6 +16,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     fields_from_flags,
+    read_for_update,
     read_input,
     read_request,
     request_json,
@@ -59,27 +60,34 @@ DETAIL_LAYOUT = Layout(
 LIST_LAYOUT = Layout(DETAIL_LAYOUT.fields.replace("Config", ""), _format_list_entry)
 
 
-def _apply_flags(context: Context, method: Row) -> Row:
-    """Return the auth method with the flags applied."""
+def _apply_flags(context: Context, method: Row, config: Row) -> Row:
+    """Return the auth method with the flags applied. `config` is the result of `_config_from_flags`."""
     method = method | fields_from_flags(context, FLAG_BY_FIELD)
     if ttl := parse_duration(context.text("max-token-ttl") or "0"):
         method["MaxTokenTTL"] = format_duration(ttl)
-    kubernetes_fields = fields_from_flags(context, KUBERNETES_FLAG_BY_FIELD)
     if context.text("config"):
-        if kubernetes_fields:
-            raise Failure("Cannot use command line arguments with '-config' flags")
-        method["Config"] = _config(context)
+        method["Config"] = config
     elif method["Type"] == "kubernetes":
-        if "CACert" in kubernetes_fields:
-            kubernetes_fields["CACert"] = read_input(
-                context, kubernetes_fields["CACert"], "Invalid '-kubernetes-ca-cert' value: "
-            )
-        method["Config"] = (method.get("Config") or {}) | kubernetes_fields
+        method["Config"] = (method.get("Config") or {}) | config
         if missing_flags := [
             flag for field, flag in KUBERNETES_FLAG_BY_FIELD.items() if not method["Config"].get(field)
         ]:
             raise Failure(f"Missing required '-{missing_flags[0]}' flag")
     return method
+
+
+def _config_from_flags(context: Context) -> Row:
+    """Return the configuration that -config or the -kubernetes flags give. This may wait for input."""
+    kubernetes_fields = fields_from_flags(context, KUBERNETES_FLAG_BY_FIELD)
+    if context.text("config"):
+        if kubernetes_fields:
+            raise Failure("Cannot use command line arguments with '-config' flags")
+        return _config(context)
+    if "CACert" in kubernetes_fields:
+        kubernetes_fields["CACert"] = read_input(
+            context, kubernetes_fields["CACert"], "Invalid '-kubernetes-ca-cert' value: "
+        )
+    return kubernetes_fields
 
 
 def _config(context: Context) -> Row:
@@ -91,20 +99,22 @@ def _config(context: Context) -> Row:
 
 
 def _create(context: Context, arguments: Sequence[str]) -> None:
-    method = _apply_flags(context, {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")})
+    method = {"Type": required_flag(context, "type"), "Name": required_flag(context, "name")}
+    method = _apply_flags(context, method, _config_from_flags(context))
     DETAIL_LAYOUT.show(
         context, request_json(context, "Failed to create new auth method", write_request("auth-method", None, method))
     )
 
 
-def _read_stored(context: Context, name: str, error_prefix: str) -> Row:
-    not_found_text = f"Auth method not found with name {quote(name)}"
-    return dict(request_json(context, error_prefix, read_request("auth-method", name), absent=not_found_text))
+def _not_found_text(name: str) -> str:
+    return f"Auth method not found with name {quote(name)}"
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", MISSING_NAME_ERROR)
-    DETAIL_LAYOUT.show(context, _read_stored(context, name, f"Error reading auth method {quote(name)}"))
+    error_prefix = f"Error reading auth method {quote(name)}"
+    method = request_json(context, error_prefix, read_request("auth-method", name), absent=_not_found_text(name))
+    DETAIL_LAYOUT.show(context, method)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -115,8 +125,11 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     name = required_flag(context, "name", "Cannot update an auth method without specifying the -name parameter")
-    stored_method = _read_stored(context, name, "Error when retrieving current auth method")
-    method = _apply_flags(context, {"Type": stored_method["Type"]} if context.on("no-merge") else stored_method)
+    config = _config_from_flags(context)
+    stored_method = read_for_update(
+        context, "Error when retrieving current auth method", "auth-method", name, absent=_not_found_text(name)
+    )
+    method = _apply_flags(context, {"Type": stored_method["Type"]} if context.on("no-merge") else stored_method, config)
     DETAIL_LAYOUT.show(
         context,
         request_json(context, f"Error updating auth method {quote(name)}", write_request("auth-method", name, method)),

@@ -18,6 +18,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     fields_from_flags,
+    read_for_update,
     read_request,
     request_json,
     required_flag,
@@ -73,14 +74,15 @@ def _resolve_rule_id(context: Context, missing_message: str) -> str:
     return BINDING_RULE.full_id(context, required_flag(context, "id", missing_message))
 
 
-def _read_stored(context: Context, rule_id: str, error_prefix: str) -> Row:
-    not_found_text = f"Binding rule not found with ID {quote(rule_id)}"
-    return dict(request_json(context, error_prefix, read_request("binding-rule", rule_id), absent=not_found_text))
+def _not_found_text(rule_id: str) -> str:
+    return f"Binding rule not found with ID {quote(rule_id)}"
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _resolve_rule_id(context, "Must specify the -id parameter.")
-    DETAIL_LAYOUT.show(context, _read_stored(context, rule_id, f"Error reading binding rule {quote(rule_id)}"))
+    error_prefix = f"Error reading binding rule {quote(rule_id)}"
+    rule = request_json(context, error_prefix, read_request("binding-rule", rule_id), absent=_not_found_text(rule_id))
+    DETAIL_LAYOUT.show(context, rule)
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
@@ -90,7 +92,9 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     rule_id = _resolve_rule_id(context, "Cannot update a binding rule without specifying the -id parameter")
-    stored_rule = _read_stored(context, rule_id, "Error when retrieving current binding rule")
+    stored_rule = read_for_update(
+        context, "Error when retrieving current binding rule", "binding-rule", rule_id, absent=_not_found_text(rule_id)
+    )
     if context.on("no-merge"):
         rule = _new_rule(context, stored_rule["AuthMethod"])
     else:

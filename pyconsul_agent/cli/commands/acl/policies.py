@@ -19,6 +19,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     fields_from_flags,
+    read_for_update,
     read_nonempty_input,
     read_request,
     request_json,
@@ -105,15 +106,14 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     policy_id = POLICY.chosen_id(context, MISSING_SELECTOR_ERROR)
-    if context.on("no-merge"):
-        stored_policy = _read_replaced(context, policy_id)
-        policy = {}
-    else:
-        stored_policy = _read_stored(context, policy_id)
-        policy = dict(stored_policy)
-    policy |= {field: context.given[flag] for field, flag in FLAG_BY_FIELD.items() if flag in context.given}
+    policy: Row = {field: context.given[flag] for field, flag in FLAG_BY_FIELD.items() if flag in context.given}
     if "rules" in context.given:
         policy["Rules"] = read_nonempty_input(context, context.text("rules"), "Error loading data source: ")
+    if context.on("no-merge"):
+        stored_policy = _read_replaced(context, policy_id)
+    else:
+        stored_policy = read_for_update(context, f"Error reading policy {quote(policy_id)}", "policy", policy_id)
+        policy = stored_policy | policy
     error_prefix = f"Error updating policy {quote(policy_id)}"
     policy = _write(context, error_prefix, policy_id, policy)
     _show(context, policy)

@@ -17,6 +17,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     fields_from_flags,
+    read_for_update,
     read_request,
     request_json,
     required_flag,
@@ -84,14 +85,13 @@ def _update(context: Context, arguments: Sequence[str]) -> None:
         context, required_flag(context, "id", "Cannot update a role without specifying the -id parameter")
     )
     new_grants = grants.from_flags(context)
+    extra_grants = grants.from_flags(context, "append-")
     not_found_text = f"Role not found with ID {quote(role_id)}"
-    stored_role = request_json(
-        context, "Error when retrieving current role", read_request("role", role_id), absent=not_found_text
-    )
+    stored_role = read_for_update(context, "Error when retrieving current role", "role", role_id, absent=not_found_text)
     role = ({} if context.on("no-merge") else stored_role) | fields_from_flags(context, FLAG_BY_FIELD)
     if "TemplatedPolicies" in new_grants:
         role.pop("TemplatedPolicies", None)
-    role = grants.merge_grants(grants.merge_grants(role, new_grants), grants.from_flags(context, "append-"))
+    role = grants.merge_grants(grants.merge_grants(role, new_grants), extra_grants)
     role = request_json(context, f"Error updating role {quote(role_id)}", write_request("role", role_id, role))
     DETAIL_LAYOUT.show(context, role)
     grants.report_removed_grants(context, stored_role, role)

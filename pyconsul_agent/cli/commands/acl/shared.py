@@ -92,6 +92,24 @@ def read_request(kind: str, key: str, *, by_name: bool = False) -> Call[Any]:
     return lookup(kind, Unchecked(key), parse_document, {}, by_name=by_name)
 
 
+def read_for_update(context: Context, error_prefix: str, kind: str, key: str, *, absent: str = "") -> Row:
+    """Read an object from the leader that will apply its update. Raises Failure like `request_json`.
+
+    The API has no check-and-set for ACLs, so an update undoes any change that this read does not see. A caller must
+    therefore read its input and look up IDs first, and write directly afterward.
+
+    compat: Consul reads from a follower with -stale, and from the replica in a secondary datacenter.
+    """
+    primary = ""
+    if kind in ("token", "policy", "role"):
+        primary = request_json(context, error_prefix, call(ACL.replication)).get("SourceDatacenter")
+    read = read_request(kind, key).with_query({"stale": False})
+    row: Row = request_json(context, error_prefix, read, absent=absent)
+    if primary and not row.get("Local"):
+        row = request_json(context, error_prefix, read.with_query({"dc": primary}), absent=absent)
+    return row
+
+
 def write_request(kind: str, key: str | None, row: Row) -> Call[Any]:
     """Build the request that writes an object with the fields of `row`, or creates one if `key` is None."""
     return upsert_call(kind, None if key is None else Unchecked(key), parse_document, {}).with_body(row)

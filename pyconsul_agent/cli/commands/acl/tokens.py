@@ -19,6 +19,7 @@ from pyconsul_agent.cli.commands.acl.shared import (
     command,
     delete,
     fields_from_flags,
+    read_for_update,
     read_input,
     read_request,
     request_json,
@@ -150,18 +151,18 @@ def _list(context: Context, arguments: Sequence[str]) -> None:
 
 def _update(context: Context, arguments: Sequence[str]) -> None:
     accessor = _resolve_accessor_id(context, "Cannot update a token without specifying the -id parameter")
-    stored_token = request_json(context, "Error when retrieving current token", read_request("token", accessor))
-    token = dict(stored_token)
-    if context.on("upgrade-legacy"):
-        if not token.get("Rules"):
-            raise Failure("Can't use -upgrade-legacy on a non-legacy token")
-        token["Rules"] = ""
     new_grants = grants.from_flags(context)
     extra_grants = grants.from_flags(context, "append-")
     merged_fields = [field for field, flag in MERGE_FLAGS.items() if context.on(flag)]
     has_list_flag = bool(new_grants or extra_grants or merged_fields)
     has_newer_flag = bool(extra_grants or context.text("accessor-id") or "TemplatedPolicies" in new_grants)
     keeps_other_lists = has_newer_flag or _agent_keeps_other_lists(context, has_list_flag=has_list_flag)
+    stored_token = read_for_update(context, "Error when retrieving current token", "token", accessor)
+    token = dict(stored_token)
+    if context.on("upgrade-legacy"):
+        if not token.get("Rules"):
+            raise Failure("Can't use -upgrade-legacy on a non-legacy token")
+        token["Rules"] = ""
     for field in (*MERGE_FLAGS, "TemplatedPolicies"):
         if field not in merged_fields and (field in new_grants or not keeps_other_lists):
             token.pop(field, None)
