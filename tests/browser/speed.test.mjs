@@ -62,6 +62,23 @@ measured("100,000 keys are browsed without a task over 50 ms", async (page) => {
   within(longest, 50);
 });
 
+measured("Ctrl K searches 100,000 keys with one request, and without a task over 50 ms", async (page) => {
+  await page.goto(`${large}/ui/dc2/queries`);
+  await page.locator("h1").waitFor();
+  const listings = [];
+  page.on("request", (request) => request.url().includes("/v1/kv/") && listings.push(request));
+  const longest = await longestTask(page, async () => {
+    await page.keyboard.press("Control+k");
+    await page.keyboard.type("item");
+    await page.getByText("item-000010").waitFor();
+    await page.keyboard.type("-099999", { delay: 30 });
+    await page.getByRole("option", { name: "item-099999" }).waitFor();
+  });
+  console.log(`      longest task ${Math.round(longest)} ms`);
+  within(longest, 50);
+  assert.equal(listings.length, 1);
+});
+
 browse(
   "a first visit takes three files and is small",
   async (page) => {

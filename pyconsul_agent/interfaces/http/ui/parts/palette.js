@@ -1,13 +1,15 @@
-/** Ctrl K: type a few letters of any service, node or page, and be there. */
+/** Ctrl K: type a few letters of any service, node, key or page, and be there. */
 
 import { ask, Refusal } from "../core/api.js";
 import { go, to, toKey } from "../core/route.js";
 import { settings } from "../core/settings.js";
 import { h } from "../core/view.js";
 import { matcher, NODES, SERVICES } from "../model/catalog.js";
+import { ALL } from "../model/key-tree.js";
 import { openDialog } from "./dialog.js";
 
 /** @typedef {{ name: string, kind: string, href: string, text: string }} Target */
+/** @typedef {{ names: string[], texts: string[] }} Keys `texts` are the names as the search compares them */
 
 const SHOWN_MAX = 50;
 const PAGES = {
@@ -39,10 +41,31 @@ export function listenForPalette() {
 export async function openPalette() {
   const state = { search: "", at: 0 };
   const pages = Object.entries(PAGES).map(([path, name]) => target(name, "page", to(...path.split("/"))));
-  let targets = pages;
+  /** @type {Target[] | undefined} */
+  let targets;
+  /** @type {Keys | undefined} */
+  let keys;
+  /** @type {Promise<void> | undefined} */
+  let targetsRequest;
+  /** @type {Promise<void> | undefined} */
+  let keysRequest;
   const chosen = await openDialog((/** @type {(result?: string) => void} */ close, redraw) => {
-    if (targets === pages) void everything(pages).then((all) => ((targets = all), redraw()));
-    const found = find(targets, state.search);
+    const search = state.search.trim();
+    targetsRequest ??= everything(pages).then((all) => {
+      targets = all;
+      redraw();
+    });
+    if (search)
+      keysRequest ??= rows(ALL).then((names) => {
+        keys = { names, texts: names.map((name) => name.toLowerCase()) };
+        redraw();
+      });
+    const found = find(targets ?? pages, keys, search);
+    const absence = targets && keys ? `Nothing matches “${search}”.` : "Searching …";
+    const status = found.length ? "" : absence;
+    // A deleted key still has a page, and a token may read a key that it may not list.
+    if (search.includes("/") && !found.some(({ name }) => name === search))
+      found.push(keyTarget(search, "open as a key"));
     state.at = Math.max(0, Math.min(state.at, found.length - 1));
     return [
       h("h2", { id: "dialog-title", class: "unseen" }, "Go to"),
@@ -68,6 +91,7 @@ export async function openPalette() {
           document.getElementById(`target-${state.at}`)?.scrollIntoView({ block: "nearest" });
         },
       }),
+      h("p", { class: "soft", role: "status" }, status),
       h(
         "ul",
         { id: "targets", role: "listbox", "aria-label": "Places" },
@@ -92,21 +116,34 @@ export async function openPalette() {
 }
 
 /**
- * Names that begin so come first, and a text with a slash may be a key.
+ * Returns the best matches. Keys come last, so that the chosen line stays in place when they arrive.
  * @param {Target[]} targets
+ * @param {Keys | undefined} keys
  * @param {string} search
  */
-function find(targets, search) {
-  const typed = search.trim().toLowerCase();
-  const found = targets
-    .filter(matcher(search))
-    .sort((one, other) => Number(other.text.startsWith(typed)) - Number(one.text.startsWith(typed)))
-    .slice(0, SHOWN_MAX);
-  if (search.includes("/"))
-    found.push(
-      target(search.trim(), "key", search.endsWith("/") ? toKey(search.trim()) : toKey(search.trim(), "/edit")),
-    );
-  return found;
+function find(targets, keys, search) {
+  const texts = targets.map(({ text }) => text);
+  const found = bestMatches(texts, search).map((at) => targets[at]);
+  if (!keys || !search) return found;
+  return [...found, ...bestMatches(keys.texts, search).map((at) => keyTarget(keys.names[at]))];
+}
+
+/** Returns the positions of matching texts; first those that begin with the search. @param {string[]} texts @param {string} search */
+function bestMatches(texts, search) {
+  const typed = search.toLowerCase();
+  const fits = matcher(search);
+  const first = [];
+  const others = [];
+  for (let at = 0; at < texts.length && first.length < SHOWN_MAX; at += 1) {
+    if (texts[at].startsWith(typed)) first.push(at);
+    else if (others.length < SHOWN_MAX && fits({ text: texts[at] })) others.push(at);
+  }
+  return [...first, ...others].slice(0, SHOWN_MAX);
+}
+
+/** @param {string} key */
+function keyTarget(key, kind = "key") {
+  return target(key, kind, key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
 }
 
 /** @param {Target[]} pages @returns {Promise<Target[]>} */
