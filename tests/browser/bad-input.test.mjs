@@ -150,13 +150,10 @@ browse("a value of 512 KB is edited, and one byte more is refused with the reaso
   await save(page);
   await page.getByText("trial/large was stored").waitFor();
   assert.equal((await ask("/v1/kv/trial/large?raw")).length, 524_287);
-  // The page takes seconds to follow so large a value, and would then call the next edit a conflict.
-  await open(page, "kv/trial/large/edit");
   await value.press("Control+End");
   await page.keyboard.type("xy");
   await save(page);
-  await page.locator(".notice.bad").waitFor();
-  assert.match(await page.locator(".notice.bad").textContent(), /too large|exceeds/);
+  assert.match(await page.getByRole("alert").textContent(), /too large|exceeds/);
   await ask("/v1/kv/trial/large", "DELETE");
 });
 

@@ -60,8 +60,10 @@ browse("somebody else's change is shown, not overwritten", async (page) => {
   await ask("/v1/kv/trial/both", "PUT", "theirs");
   await page.getByText("This key was changed while you were editing.").waitFor();
   assert.equal(await value.inputValue(), "mine");
-  assert.ok(await page.getByRole("button", { name: "Save" }).isDisabled());
-  await page.getByRole("button", { name: "Keep my version" }).click();
+  await page.getByRole("button", { name: "Save" }).click();
+  await page.getByText("Nothing was saved").waitFor();
+  assert.equal(await ask("/v1/kv/trial/both?raw"), "theirs");
+  await page.getByRole("button", { name: "Keep my changes" }).click();
   await save(page);
   await page.getByText("trial/both was stored").waitFor();
   assert.equal(await ask("/v1/kv/trial/both?raw"), "mine");
@@ -94,4 +96,29 @@ browse("any letters in a name", async (page) => {
 browse("who holds the lock", async (page) => {
   await open(page, "kv/locks/etl/leader/edit");
   await page.getByText("Locked by etl leader on data-01").waitFor();
+});
+
+browse("Windows line endings are kept, and mixed ones are read-only text", async (page) => {
+  await ask("/v1/kv/trial/windows", "PUT", "a: 1\r\nb: 2\r\n");
+  await open(page, "kv/trial/windows/edit");
+  await page.getByLabel("Value of trial/windows").click();
+  await page.keyboard.press("Control+Home");
+  await page.keyboard.type("c: 3\n", { delay: 30 });
+  await save(page);
+  await page.getByText("trial/windows was stored").waitFor();
+  assert.equal(await ask("/v1/kv/trial/windows?raw"), "c: 3\r\na: 1\r\nb: 2\r\n");
+  await ask("/v1/kv/trial/windows", "PUT", "a: 1\r\nb: 2\n");
+  await page.getByText("This value has mixed line endings").waitFor();
+  assert.equal(await page.locator(".dump").textContent(), "a: 1\r\nb: 2\n");
+});
+
+browse("Ctrl K finds a key by a part of its name, or says that nothing matches", async (page) => {
+  await ask("/v1/kv/trial/Salutation", "PUT", "hello");
+  await open(page, "nodes");
+  await page.keyboard.press("Control+k");
+  await page.keyboard.type("salutx");
+  await page.getByText("Nothing matches “salutx”.").waitFor();
+  await page.keyboard.press("Backspace");
+  await page.keyboard.press("Enter");
+  await page.waitForURL("**/kv/trial/Salutation/edit");
 });

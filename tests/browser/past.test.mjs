@@ -90,7 +90,7 @@ browse("a version that only the next change kept is compared, with its CRLF, and
   Object.assign(json.Changes[0], { HasValue: false, Value: undefined }); // written before its prefix was kept
   await page.route("**/v1/changes*", (route) => route.fulfill({ json }));
   await open(page, "kv/trial/late/edit");
-  await page.getByText("This value has carriage returns (CRLF)").waitFor();
+  await page.getByLabel("Value of trial/late").waitFor();
   await page.getByRole("button", { name: "Compare and roll back" }).click();
   await page.locator(".diff .added code", { hasText: "a␍" }).waitFor();
   await page.getByRole("button", { name: "Roll back", exact: true }).click();

@@ -38,7 +38,7 @@ NPM = ("npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=e
 
 
 NET = "127.16.0"
-IN_GATE = ("keys.test.mjs", "overview.test.mjs")
+IN_GATE = ("keys.test.mjs", "overview.test.mjs", "token-editor.test.mjs")
 SOURCES = {
     "types": ["tsc", "-p", TESTS],
     "lint": ["eslint", "-c", TESTS / "eslint.config.mjs", UI, TESTS],

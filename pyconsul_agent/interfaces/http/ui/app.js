@@ -8,6 +8,7 @@ import { follow, go, route, toDatacenter } from "./core/route.js";
 import { token } from "./core/token.js";
 import { draw, h } from "./core/view.js";
 import { forgetActors, onActors } from "./model/actors.js";
+import { forgetDrafts } from "./model/draft.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
@@ -111,6 +112,7 @@ onRights(() => page?.redraw());
 onActors(() => page?.redraw());
 onLogin(() => {
   forgetAll();
+  forgetDrafts();
   forgetRights();
   forgetActors();
   startFrame();

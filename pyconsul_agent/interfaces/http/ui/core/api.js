@@ -5,7 +5,8 @@ import { fitsAPath, route } from "./route.js";
 import { token } from "./token.js";
 
 /** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "meshless" | "absent" | "refused"} Trouble absent: the servers lack it */
-/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean }} Options `isRead`: it changes nothing, whatever its method */
+/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean, isForWrite?: boolean }} Options
+ *   `isRead`: it changes nothing, whatever its method; `isForWrite`: a write depends on this read, so it is never stale */
 /** @typedef {{ data: any, index: number, rights: string, size: number, isFiltered: boolean }} Answer
  *   rights: a hash of the token's, which the index does not cover; filtered: ACLs left rows out */
 
@@ -57,7 +58,8 @@ export function aroundWrites(step) {
 
 /** @param {string} path @param {Options} [options] @returns {Promise<Answer>} */
 export async function ask(path, options = {}) {
-  if (options.isRead || (options.method ?? "GET") === "GET") return exchange(path, options);
+  const isRead = options.isRead || (options.method ?? "GET") === "GET";
+  if (isRead && !options.isForWrite) return exchange(path, options);
   const done = makeRoom();
   try {
     return await exchange(path, options);
@@ -67,8 +69,8 @@ export async function ask(path, options = {}) {
 }
 
 /** @param {string} path @param {Options} options @returns {Promise<Answer>} */
-async function exchange(path, { method = "GET", body, signal }) {
-  const { answer, text } = await send(path, method, body, signal);
+async function exchange(path, options) {
+  const { answer, text } = await send(path, options);
   access.isClosed = answer.headers.get("X-Consul-Default-Acl-Policy") === "deny";
   const index = Number(answer.headers.get("X-Consul-Index") ?? 0);
   const isJson = answer.headers.get("Content-Type")?.startsWith("application/json");
@@ -118,12 +120,12 @@ export async function remove(path) {
   return (await ask(path, { method: "DELETE" })).data;
 }
 
-/** @param {string} path @param {string} method @param {unknown} body @param {AbortSignal} [signal] */
-async function send(path, method, body, signal) {
+/** @param {string} path @param {Options} options */
+async function send(path, { method = "GET", body, signal, isForWrite }) {
   const address = new URL(path, location.origin);
   const { dc } = route();
   if (dc && !address.searchParams.has("dc")) address.searchParams.set("dc", dc);
-  if (!cluster.isLed && method === "GET") address.searchParams.set("stale", "");
+  if (!cluster.isLed && method === "GET" && !isForWrite) address.searchParams.set("stale", "");
   /** @type {Record<string, string>} */
   const headers = token() ? { "X-Consul-Token": token() } : {};
   const content =
@@ -150,7 +152,7 @@ function troubleOf(status, text) {
   if (status === 404) return "missing";
   if (status === 401 && text.includes("ACL support disabled")) return "off";
   if (text.includes("Connect must be enabled")) return "meshless";
-  if (text.includes("rpc: can't find")) return "absent";
+  if (status === 501 || text.includes("rpc: can't find")) return "absent";
   if (status === 502 || status === 504) return "lost";
   return text.includes("No cluster leader") ? "leaderless" : "refused";
 }

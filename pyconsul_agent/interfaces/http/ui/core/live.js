@@ -11,8 +11,9 @@ import { cluster, reached, unreached } from "./connection.js";
 import { route } from "./route.js";
 
 /**
- * @typedef {{ every?: number, ignoresIndex?: boolean }} Options `every`: milliseconds between questions, for paths
- *   that cannot block; `ignoresIndex`: the data can change while its index stays the same
+ * @typedef {{ every?: number, ignoresIndex?: boolean, isUncached?: boolean }} Options `every`: milliseconds between
+ *   questions, for paths that cannot block; `ignoresIndex`: the data can change while its index stays the same;
+ *   `isUncached`: data from an earlier visit is not shown, because an edit could begin with it
  */
 
 const WAIT = "55s";
@@ -178,6 +179,7 @@ export function live(path, options = {}) {
   const full = /[?&]dc=/.test(path) ? path : path + own;
   // Who waits for changes must not be given another page's questions at intervals.
   const name = `${options.every ?? 0} ${full}`;
+  if (options.isUncached && !shared.get(name)?.isWatched) shared.delete(name);
   const found = shared.get(name) ?? new Live(full, options);
   // Last used, last forgotten: what was seen a moment ago is there at once when somebody goes back.
   shared.delete(name);

@@ -4,16 +4,17 @@ import { put, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { readCurrent } from "../model/current.js";
+import { Draft } from "../model/draft.js";
 import { AUTH_METHOD_FIELDS, BINDING_RULE_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
-import { documentForm, draftOf } from "../parts/document.js";
+import { documentForm } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
-import { whenFound } from "../parts/states.js";
+import { whenEditable } from "../parts/states.js";
 
 /**
- * @typedef {import("../parts/document.js").Draft} Draft
  * @typedef {{ ID: string, Description: string, AuthMethod: string, Selector: string, BindType: string,
  *   BindName: string, CreateIndex: number, ModifyIndex: number }} BindingRule
  */
@@ -31,30 +32,32 @@ export function authMethodPage(page) {
 
 /** The fields depend on the type, which may be half written. @param {Draft} draft */
 function fieldsOf(draft) {
-  try {
-    return AUTH_METHOD_FIELDS[JSON.parse(draft.text).Type] ?? AUTH_METHOD_FIELDS.other;
-  } catch {
-    return AUTH_METHOD_FIELDS.other;
-  }
+  return AUTH_METHOD_FIELDS[draft.value.Type] ?? AUTH_METHOD_FIELDS.other;
 }
 
 /** @param {import("../core/page.js").Page} page */
 function newMethod(page) {
   page.title = "New auth method";
-  const draft = { ...draftOf(START), isChanged: true };
+  const draft = new Draft(
+    {
+      noun: "auth method",
+      start: START,
+      read: (method) => readCurrent(url`/v1/acl/auth-method/${method.Name}`),
+      async send(method) {
+        await put("/v1/acl/auth-method", method);
+        refresh(METHODS);
+        go(to("acls", "auth-methods", method.Name));
+      },
+    },
+    page.redraw,
+  );
   return () => [
     pageHead({ up: UP(), title: "New auth method" }),
     documentForm({
       label: "Auth method",
       draft,
       fields: [{ path: "Name", label: "Name", required: true }, ...fieldsOf(draft)],
-      redraw: page.redraw,
       action: "Create the auth method",
-      save: async (method) => {
-        await put("/v1/acl/auth-method", method);
-        refresh(METHODS);
-        go(to("acls", "auth-methods", method.Name));
-      },
     }),
   ];
 }
@@ -62,11 +65,14 @@ function newMethod(page) {
 /** @param {import("../core/page.js").Page} page @param {string} name */
 function knownMethod(page, name) {
   page.title = name;
-  const source = page.watch(url`/v1/acl/auth-method/${name}`, { every: 10_000 });
-  const rules = page.watch(`${RULES}?authmethod=${encodeURIComponent(name)}`, { every: 10_000 });
-  let index = 0;
-  let draft = draftOf({});
-  /** By ID, and the new one by "". @type {Map<string, { draft: Draft, index: number }>} */
+  const path = url`/v1/acl/auth-method/${name}`;
+  const source = page.watch(path, { every: 10_000, isUncached: true });
+  const rules = page.watch(`${RULES}?authmethod=${encodeURIComponent(name)}`, { every: 10_000, isUncached: true });
+  const draft = new Draft(
+    { noun: "auth method", read: () => readCurrent(path), send: (method) => put(path, method) },
+    page.redraw,
+  );
+  /** The open rules by ID, and the new one by "". @type {Map<string, Draft>} */
   const opened = new Map();
   const leave = async () => {
     const isSure = await confirmed({
@@ -75,49 +81,57 @@ function knownMethod(page, name) {
       action: "Delete the auth method",
       typed: name,
     });
-    if (isSure && (await attempt(() => remove(url`/v1/acl/auth-method/${name}`), `${name} was deleted`))) {
+    if (isSure && (await attempt(() => remove(path), `${name} was deleted`))) {
       refresh(METHODS);
       go(to("acls", "auth-methods"));
     }
   };
   return () =>
-    whenFound(source, { up: UP(), title: name }, () => {
-      const { CreateIndex, ModifyIndex, ...method } = source.data;
-      if (!draft.isChanged && index !== ModifyIndex) {
-        index = ModifyIndex;
-        draft = { ...draftOf(method), isRaw: draft.isRaw };
-      }
+    whenEditable(draft, source, { up: UP(), title: name }, (method) => {
       return [
         pageHead({ up: UP(), title: name, about: method.Description || `Login via ${method.Type}` }),
         documentForm({
           label: `Auth method ${name}`,
           draft,
           fields: fieldsOf(draft),
-          redraw: page.redraw,
           action: "Save",
           isReadOnly: !may("acl"),
-          save: (changed) => put(url`/v1/acl/auth-method/${name}`, changed),
           others: h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
         }),
-        rulesView(name, rules.data ?? [], opened, page.redraw),
+        rulesView(name, rules, opened, page.redraw),
       ];
     });
 }
 
 /**
  * @param {string} method
- * @param {BindingRule[]} all
- * @param {Map<string, { draft: Draft, index: number }>} opened
+ * @param {import("../core/live.js").Live} rules
+ * @param {Map<string, Draft>} opened
  * @param {() => void} redraw
  */
-function rulesView(method, all, opened, redraw) {
-  const open = (/** @type {string} */ id, /** @type {object} */ rule, /** @type {number} */ index) => {
-    if (!opened.delete(id)) opened.set(id, { draft: draftOf(rule), index });
+function rulesView(method, rules, opened, redraw) {
+  /** @type {BindingRule[]} */
+  const all = [...(rules.data ?? [])];
+  for (const [id, draft] of opened) {
+    if (draft.isNew) continue;
+    const stored = all.find((rule) => rule.ID === id);
+    draft.follow(rules.data && (stored ?? null));
+    if (!stored && draft.isEdited) all.push(draft.shown);
+  }
+  const close = (/** @type {string} */ id) => {
+    opened.delete(id);
+    redraw();
+  };
+  const toggle = (/** @type {string} */ id) => {
+    if (opened.has(id)) return close(id);
+    const editor = ruleEditor(method, id, () => close(id));
+    opened.set(id, new Draft(editor, redraw));
+    rules.refresh();
     redraw();
   };
   const form = (/** @type {string} */ id) => {
-    const known = opened.get(id);
-    return known && ruleForm(id, known.draft, () => (opened.delete(id), redraw()), redraw);
+    const draft = opened.get(id);
+    return draft?.shown && ruleForm(id, draft, () => close(id));
   };
   return h(
     "section",
@@ -127,7 +141,7 @@ function rulesView(method, all, opened, redraw) {
     h(
       "ul",
       { class: "lines" },
-      all.map(({ ID, CreateIndex, ModifyIndex, ...rule }) =>
+      all.map(({ ID, ...rule }) =>
         h(
           "li",
           { key: ID },
@@ -137,7 +151,7 @@ function rulesView(method, all, opened, redraw) {
               type: "button",
               class: "plain",
               "aria-expanded": opened.has(ID) ? "true" : "false",
-              onclick: () => open(ID, rule, ModifyIndex),
+              onclick: () => toggle(ID),
             },
             `${rule.BindType} ${rule.BindName}`,
           ),
@@ -148,17 +162,28 @@ function rulesView(method, all, opened, redraw) {
     ),
     opened.has("")
       ? form("")
-      : may("acl") &&
-          h(
-            "button",
-            { type: "button", onclick: () => open("", { AuthMethod: method, BindType: "service", BindName: "" }, 0) },
-            "New binding rule",
-          ),
+      : may("acl") && h("button", { type: "button", onclick: () => toggle("") }, "New binding rule"),
   );
 }
 
-/** @param {string} id @param {Draft} draft @param {() => void} close @param {() => void} redraw */
-function ruleForm(id, draft, close, redraw) {
+/**
+ * @param {string} method @param {string} id empty for a new rule @param {() => void} close
+ * @returns {import("../model/draft.js").Editor}
+ */
+function ruleEditor(method, id, close) {
+  const noun = "binding rule";
+  const path = id ? url`/v1/acl/binding-rule/${id}` : "/v1/acl/binding-rule";
+  const send = async (/** @type {BindingRule} */ rule) => {
+    await put(path, rule);
+    refresh(RULES);
+    close();
+  };
+  if (id) return { noun, send, read: () => readCurrent(path) };
+  return { noun, send, start: { AuthMethod: method, BindType: "service", BindName: "" } };
+}
+
+/** @param {string} id @param {Draft} draft @param {() => void} close */
+function ruleForm(id, draft, close) {
   const leave = async () => {
     if (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule was deleted")) {
       refresh(RULES);
@@ -169,14 +194,8 @@ function ruleForm(id, draft, close, redraw) {
     label: "Binding rule",
     draft,
     fields: BINDING_RULE_FIELDS,
-    redraw,
     action: id ? "Save the rule" : "Create the rule",
     isReadOnly: !may("acl"),
-    save: async (rule) => {
-      await put(id ? url`/v1/acl/binding-rule/${id}` : "/v1/acl/binding-rule", rule);
-      refresh(RULES);
-      close();
-    },
     others: id
       ? h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete the rule")
       : h("button", { type: "button", onclick: close }, "Cancel"),

@@ -5,15 +5,18 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
+import { contentOf } from "../model/content.js";
+import { readAtPrimary, requireUnchanged } from "../model/current.js";
+import { Draft } from "../model/draft.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
 import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { mayWriteEntry } from "../model/rights.js";
 import { commitsView, reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
-import { documentForm, draftOf } from "../parts/document.js";
+import { documentForm } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
-import { whenThere } from "../parts/states.js";
+import { loading, whenThere } from "../parts/states.js";
 import { CONFIG, KINDS } from "./config.js";
 
 /** @typedef {import("../model/types.js").ConfigEntry} ConfigEntry */
@@ -35,7 +38,7 @@ export function configEntryPage(page) {
 function newEntry(page) {
   page.title = "New config entry";
   let kind = "service-defaults";
-  let draft = draftOf(start(kind));
+  let draft = newDraft(kind, page.redraw);
   const names = serviceNames(page);
   return () => [
     pageHead({ up: UP(), title: "New config entry" }),
@@ -49,7 +52,7 @@ function newEntry(page) {
           value: kind,
           onchange: (/** @type {any} */ event) => (
             (kind = event.target.value),
-            (draft = draftOf(start(kind))),
+            (draft = newDraft(kind, page.redraw)),
             page.redraw()
           ),
         },
@@ -62,14 +65,7 @@ function newEntry(page) {
       fields: FIXED_NAMES[kind] ? CONFIG_FIELDS[kind] : [nameField(kind), ...CONFIG_FIELDS[kind]],
       services: names(),
       draft,
-      redraw: page.redraw,
       action: "Store it",
-      refusal: "An entry of this kind and name already exists.",
-      save: async (/** @type {ConfigEntry} */ entry) => {
-        const isStored = await put("/v1/config?cas=0", entry);
-        if (isStored) go(to("config", entry.Kind, entry.Name));
-        return isStored;
-      },
     }),
   ];
 }
@@ -79,43 +75,62 @@ function nameField(kind) {
   return /-(route|provider)$/.test(kind) ? { path: "Name", label: "Name", required: true } : NAME;
 }
 
-/** @param {string} kind */
-function start(kind) {
-  return { Kind: kind, Name: FIXED_NAMES[kind] ?? "" };
+/** @param {string} kind @param {() => void} redraw */
+function newDraft(kind, redraw) {
+  return new Draft(
+    {
+      noun: "entry",
+      start: { Kind: kind, Name: FIXED_NAMES[kind] ?? "" },
+      exists: () => "An entry of this kind and name already exists.",
+      async send(/** @type {ConfigEntry} */ entry) {
+        const isStored = await put("/v1/config?cas=0", entry);
+        if (isStored) go(to("config", entry.Kind, entry.Name));
+        return isStored;
+      },
+    },
+    redraw,
+  );
 }
 
 /** @param {import("../core/page.js").Page} page @param {string} kind @param {string} name */
 function knownEntry(page, kind, name) {
   page.title = name;
-  const source = page.watch(url`/v1/config/${kind}/${name}`);
+  const path = url`/v1/config/${kind}/${name}`;
+  const source = page.watch(path, { isUncached: true });
   const names = serviceNames(page);
   const past = watchChanges(
     page,
     changesPath({ kind: "config", type: kind, name, newest: true, limit: VERSIONS_MAX }),
     source,
   );
-  let index = 0;
-  let draft = draftOf({});
+  const draft = new Draft(
+    {
+      noun: "entry",
+      read: () => readAtPrimary(path),
+      send: (entry, current) => put(`/v1/config?cas=${current.ModifyIndex}`, entry),
+    },
+    page.redraw,
+  );
+  const form = () => {
+    draft.follow(source.data);
+    if (!draft.shown) return whenThere(source, loading);
+    return documentForm({
+      label: `${kind} ${name}`,
+      fields: CONFIG_FIELDS[kind],
+      services: names(),
+      draft,
+      action: "Save",
+      isReadOnly: !mayWriteEntry(kind, name),
+      others: h(
+        "button",
+        { type: "button", class: "danger", onclick: () => void forget(kind, name, draft.theirs) },
+        "Delete",
+      ),
+    });
+  };
   return () => [
     pageHead({ up: UP(), title: name, about: `${kind}. ${KINDS[kind] ?? ""}` }),
-    whenThere(source, () => {
-      const { CreateIndex, ModifyIndex, ...entry } = source.data;
-      if (!draft.isChanged && index !== ModifyIndex) {
-        index = ModifyIndex;
-        draft = { ...draftOf(entry), isRaw: draft.isRaw };
-      }
-      return documentForm({
-        label: `${kind} ${name}`,
-        fields: CONFIG_FIELDS[kind],
-        services: names(),
-        draft,
-        redraw: page.redraw,
-        action: "Save",
-        isReadOnly: !mayWriteEntry(kind, name),
-        save: (changed) => put(`/v1/config?cas=${index}`, changed),
-        others: h("button", { type: "button", class: "danger", onclick: () => void forget(kind, name) }, "Delete"),
-      });
-    }),
+    form(),
     source.data !== undefined &&
       h(
         "section",
@@ -127,14 +142,21 @@ function knownEntry(page, kind, name) {
   ];
 }
 
-/** @param {string} kind @param {string} name */
-async function forget(kind, name) {
+/** @param {string} kind @param {string} name @param {object} seen its content */
+async function forget(kind, name, seen) {
   const isSure = await confirmed({
     title: `Delete ${name}?`,
     text: h("p", null, `The ${kind} of ${name} revert to the mesh's defaults.`),
     action: "Delete the entry",
   });
-  if (isSure && (await attempt(() => remove(url`/v1/config/${kind}/${name}`), `${name} was deleted`))) {
+  // It compares contents, because check-and-set would always fail with the index of a secondary datacenter's replica.
+  const removeUnchanged = async () => {
+    const path = url`/v1/config/${kind}/${name}`;
+    const current = await readAtPrimary(path);
+    requireUnchanged(seen, current && contentOf(current));
+    await remove(path);
+  };
+  if (isSure && (await attempt(removeUnchanged, `${name} was deleted`))) {
     refresh(CONFIG);
     go(to("config"));
   }

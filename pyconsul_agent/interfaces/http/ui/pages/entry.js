@@ -4,32 +4,32 @@
  */
 
 import { keyUrl, put, Refusal, remove, url } from "../core/api.js";
-import { Page } from "../core/page.js";
+import { memo, Page } from "../core/page.js";
 import { go, to, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { isEqual } from "../model/content.js";
+import { readCurrent } from "../model/current.js";
+import { Draft, keepDraft, keptDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
-import { decode, hexDump, indented, isJson, jsonProblem, readable } from "../model/value.js";
+import { decode, hasMixedEndings, hexDump, indented, isJson, jsonProblem, withEndingsOf } from "../model/value.js";
 import { bytes, number } from "../model/words.js";
 import { copy } from "../parts/copy.js";
 import { confirmed } from "../parts/dialog.js";
 import { diffView } from "../parts/diff.js";
-import { expiryField, expiryView, watchExpiry, writeUrl } from "../parts/expiry.js";
+import { draftStatus, reportConflict, saveDraft } from "../parts/draft.js";
+import { expiryField, expiryView, readExpiry, watchExpiry, writeUrl } from "../parts/expiry.js";
 import { icon } from "../parts/icon.js";
 import { notice } from "../parts/notice.js";
 import { endSession } from "../parts/sessions.js";
-import { empty, whenThere } from "../parts/states.js";
+import { empty, loading, whenThere } from "../parts/states.js";
 import { crumbs } from "./crumbs.js";
 import { UNLESS_KEPT, watchVersions } from "./versions.js";
 
 /**
  * @typedef {import("../model/types.js").Entry} Entry
  * @typedef {import("../model/types.js").Session} Session
- * @typedef {{ text: string, index: number, expireAfter?: string }} Draft `index` of the value that it began with;
- *   `expireAfter` only if it was edited
+ * @typedef {{ entry: Entry, ExpireAfter: string }} Stored `ExpireAfter` is empty for a permanent key
  */
-
-/** Unsaved text by key. @type {Map<string, Draft>} */
-export const drafts = new Map();
 
 /**
  * Decoded once: a value may be large, and the page is drawn at every letter.
@@ -37,46 +37,67 @@ export const drafts = new Map();
  */
 const values = new WeakMap();
 
-addEventListener("beforeunload", (event) => {
-  if (drafts.size) event.preventDefault();
-});
+/** @param {string} key @returns {import("../model/draft.js").Editor} */
+function keyEditor(key) {
+  return {
+    noun: "key",
+    content(/** @type {Stored} */ { entry, ExpireAfter }) {
+      const { text } = valueOf(entry);
+      const Binary = text === null ? entry.Value : undefined;
+      return { Value: text, Binary, Flags: entry.Flags, Session: entry.Session, ExpireAfter };
+    },
+    async read() {
+      const entries = await readCurrent(keyUrl(key));
+      return entries && { entry: entries[0], ExpireAfter: await readExpiry(key) };
+    },
+    send: ({ Value, Flags, ExpireAfter }, { entry }) =>
+      put(writeUrl(key, `cas=${entry.ModifyIndex}&flags=${Flags}`, ExpireAfter), Value),
+  };
+}
 
 /** @param {import("../core/page.js").Page} page @param {string} key @returns {import("./keys.js").Panel} */
 export function entryPanel(page, key) {
   const own = new Page(page.route, page.redraw);
-  const source = own.watch(keyUrl(key));
+  const source = own.watch(keyUrl(key), { isUncached: true });
   const versions = watchVersions(own, key, source);
   const expiry = watchExpiry(own, key);
+  own.onStop(source.listen(() => expiry.hurry()));
+  const draft = keptDraft(key) ?? new Draft(keyEditor(key), page.redraw);
+  draft.redraw = page.redraw;
+  keepDraft(key, draft);
+  const storedOf = memo((entries, ExpireAfter) => entries && { entry: entries[0], ExpireAfter });
   /** @type {{ id: string, holder: import("../core/live.js").Live } | null} */
   let lock = null;
   const holderOf = (/** @type {string} */ id) => {
     if (lock?.id !== id) lock = { id, holder: own.watch(url`/v1/session/info/${id}`, { every: 5000 }) };
     return /** @type {Session | undefined} */ (lock.holder.data?.[0]);
   };
+  const body = () => {
+    if (!expiry.isLoading) draft.follow(storedOf(source.data, expiry.data?.[0]?.ExpireAfter ?? ""));
+    if (!draft.shown) return source.data === null ? missingView(key) : whenThere(source, loading);
+    /** @type {Stored} */
+    const { entry } = draft.shown;
+    return [
+      h("h2", null, key.slice(key.lastIndexOf("/") + 1)),
+      entry.Session && lockView(holderOf(entry.Session), entry.Session),
+      expiryView(expiry.data?.[0]),
+      valueView(entry, draft, versions.isKept()),
+    ];
+  };
   return {
     stop: () => own.stop(),
-    view: () => [
-      crumbs(key),
-      source.error?.trouble === "missing"
-        ? empty(
-            "There is no such key",
-            "It was deleted, or never existed.",
-            may("key", key) &&
-              h("a", { class: "button", href: toKey(key.slice(0, key.lastIndexOf("/") + 1), "create") }, "New key"),
-          )
-        : whenThere(source, () => {
-            /** @type {Entry} */
-            const entry = source.data[0];
-            return [
-              h("h2", null, key.slice(key.lastIndexOf("/") + 1)),
-              entry.Session && lockView(holderOf(entry.Session), entry.Session),
-              expiryView(expiry.data?.[0]),
-              valueView(entry, page, versions.isKept(), expiry.data?.[0]?.ExpireAfter ?? ""),
-            ];
-          }),
-      source.data !== undefined && versions.view(),
-    ],
+    view: () => [crumbs(key), body(), source.data !== undefined && versions.view()],
   };
+}
+
+/** @param {string} key */
+function missingView(key) {
+  return empty(
+    "There is no such key",
+    "It was deleted, or never existed.",
+    may("key", key) &&
+      h("a", { class: "button", href: toKey(key.slice(0, key.lastIndexOf("/") + 1), "create") }, "New key"),
+  );
 }
 
 /** @param {Session | undefined} session @param {string} id */
@@ -100,11 +121,10 @@ function lockView(session, id) {
 
 /**
  * @param {Entry} entry
- * @param {import("../core/page.js").Page} page
+ * @param {Draft} draft
  * @param {boolean} isKept by the journal
- * @param {string} storedExpiry the key's `ExpireAfter`; empty if it is permanent
  */
-function valueView(entry, page, isKept, storedExpiry) {
+function valueView(entry, draft, isKept) {
   const value = valueOf(entry);
   const mayWrite = may("key", entry.Key);
   const facts = h(
@@ -119,43 +139,42 @@ function valueView(entry, page, isKept, storedExpiry) {
       .filter(Boolean)
       .join(" · "),
   );
-  if (value.text === null) {
+  /** @type {{ Value: string | null, ExpireAfter: string }} */
+  const { Value: text, ExpireAfter } = draft.value;
+  const discard =
+    draft.isEdited &&
+    !draft.hasConflict &&
+    h("button", { type: "button", key: "discard", onclick: () => draft.discard() }, "Discard my changes");
+  if (text === null || hasMixedEndings(text)) {
     return h(
       "div",
       { class: "form", key: "binary" },
-      h(
-        "p",
-        null,
-        `This value ${readable(value) === null ? "is binary" : "has carriage returns (CRLF)"}, so it is read-only here.`,
-      ),
-      h("pre", { class: "dump", tabindex: "0" }, hexDump(value.bytes)),
+      h("p", null, `This value ${text === null ? "is binary" : "has mixed line endings"}, so it is read-only here.`),
+      h("pre", { class: "dump", tabindex: "0" }, text ?? hexDump(value.bytes)),
       facts,
       mayWrite &&
         h(
           "div",
           { class: "actions" },
+          discard,
           h("button", { type: "button", class: "danger", onclick: () => void forget(entry, isKept) }, "Delete"),
         ),
     );
   }
-  const draft = drafts.get(entry.Key);
-  const text = draft?.text ?? value.text;
   const problem = problemOf(entry, text);
-  const isConflict = draft !== undefined && draft.index !== entry.ModifyIndex;
-  const write = (/** @type {string} */ changed, expireAfter = draft?.expireAfter) => {
-    if (changed === value.text && (expireAfter ?? storedExpiry) === storedExpiry) drafts.delete(entry.Key);
-    else drafts.set(entry.Key, { text: changed, index: draft?.index ?? entry.ModifyIndex, expireAfter });
-    page.redraw();
+  const change = (/** @type {object} */ fields) => {
+    draft.set(fields);
+    if (isEqual(draft.value, draft.base) && !draft.hasConflict) draft.discard();
   };
+  const write = (/** @type {string} */ typed) => change({ Value: withEndingsOf(draft.base.Value ?? "", typed) });
   return h(
     "form",
     {
       class: "form",
       key: "text",
-      onsubmit: (/** @type {Event} */ event) => (event.preventDefault(), void save(entry, page, storedExpiry)),
+      onsubmit: (/** @type {Event} */ event) => (event.preventDefault(), void save(entry, draft)),
       onkeydown: saveByKey,
     },
-    isConflict && conflictView(entry, value.text, page),
     h(
       "label",
       { class: "field" },
@@ -175,17 +194,13 @@ function valueView(entry, page, isKept, storedExpiry) {
       { id: "problem", class: problem ? "problem" : "soft", role: "status" },
       problem || (isJson(entry.Key, text) ? "Valid JSON" : ""),
     ),
-    mayWrite && expiryField(draft?.expireAfter ?? storedExpiry, (changed) => write(text, changed)),
+    mayWrite && expiryField(ExpireAfter, (typed) => change({ ExpireAfter: typed })),
+    draftStatus(draft),
     h(
       "div",
-      { class: "actions" },
-      mayWrite && h("button", { type: "submit", class: "primary", disabled: !draft || isConflict }, "Save"),
-      draft &&
-        h(
-          "button",
-          { type: "button", key: "discard", onclick: () => write(/** @type {string} */ (value.text), storedExpiry) },
-          "Discard my changes",
-        ),
+      { class: "actions", key: "actions" },
+      mayWrite && h("button", { type: "submit", class: "primary", disabled: !draft.isEdited }, "Save"),
+      discard,
       mayWrite &&
         !problem &&
         isJson(entry.Key, text) &&
@@ -199,32 +214,6 @@ function valueView(entry, page, isKept, storedExpiry) {
         ),
     ),
     facts,
-  );
-}
-
-/** @param {Entry} entry @param {string} theirs @param {import("../core/page.js").Page} page */
-function conflictView(entry, theirs, page) {
-  const settle = (/** @type {() => void} */ how) => () => (how(), page.redraw());
-  return h(
-    "div",
-    { class: "conflict", role: "alert", key: "conflict" },
-    h("p", null, h("b", null, "This key was changed while you were editing."), " From their value to yours:"),
-    diffView(theirs, drafts.get(entry.Key)?.text ?? ""),
-    h(
-      "div",
-      { class: "actions" },
-      h("button", { type: "button", onclick: settle(() => drafts.delete(entry.Key)) }, "Take theirs"),
-      h(
-        "button",
-        {
-          type: "button",
-          onclick: settle(() =>
-            drafts.set(entry.Key, { text: "", ...drafts.get(entry.Key), index: entry.ModifyIndex }),
-          ),
-        },
-        "Keep my version",
-      ),
-    ),
   );
 }
 
@@ -247,41 +236,28 @@ function saveByKey(event) {
   event.currentTarget.requestSubmit();
 }
 
-/**
- * Shows what will change, and asks.
- * @param {Entry} entry
- * @param {import("../core/page.js").Page} page
- * @param {string} storedExpiry
- */
-async function save(entry, page, storedExpiry) {
-  const draft = drafts.get(entry.Key);
-  if (!draft || draft.index !== entry.ModifyIndex) return;
-  const problem = problemOf(entry, draft.text);
-  const expireAfter = (draft.expireAfter ?? storedExpiry).trim();
-  const isSure = await confirmed({
+/** @param {Entry} entry @param {Draft} draft */
+async function save(entry, draft) {
+  if (!draft.isEdited) return;
+  if (draft.hasConflict) return reportConflict();
+  if (await confirmChange(entry, draft)) await saveDraft(draft, `${entry.Key} was stored`);
+}
+
+/** Shows what will change, and asks. @param {Entry} entry @param {Draft} draft */
+function confirmChange(entry, { base, value }) {
+  const problem = problemOf(entry, value.Value);
+  const expireAfter = value.ExpireAfter.trim();
+  return confirmed({
     title: `Store this change to ${entry.Key}?`,
     text: [
       problem && h("p", { class: "problem" }, problem),
       expireAfter && h("p", null, `The key will expire after ${expireAfter}, counted from now.`),
-      !expireAfter && storedExpiry && h("p", null, "The key will become permanent."),
-      draft.text !== valueOf(entry).text && diffView(valueOf(entry).text ?? "", draft.text),
+      !expireAfter && base.ExpireAfter && h("p", null, "The key will become permanent."),
+      value.Value !== base.Value && diffView(base.Value ?? "", value.Value),
     ],
     action: problem ? "Store invalid JSON" : "Store the change",
     isReview: !problem,
   });
-  if (!isSure) return;
-  try {
-    const isStored = await put(writeUrl(entry.Key, `cas=${draft.index}&flags=${entry.Flags}`, expireAfter), draft.text);
-    if (isStored) {
-      drafts.delete(entry.Key);
-      notice(`${entry.Key} was stored`);
-    }
-    // Not stored: the blocking query brings the other value in a moment, and with it the question.
-  } catch (error) {
-    if (!(error instanceof Refusal)) throw error;
-    notice(error.message, { isBad: true });
-  }
-  page.redraw();
 }
 
 /** @param {Entry} entry @param {boolean} isKept */
@@ -305,7 +281,9 @@ async function forget(entry, isKept) {
     notice(isGone ? `${entry.Key} was deleted` : "It was just changed by another client, so it was not deleted.", {
       isBad: !isGone,
     });
-    if (isGone) go(toKey(entry.Key.slice(0, entry.Key.lastIndexOf("/") + 1)));
+    if (!isGone) return;
+    keptDraft(entry.Key)?.discard();
+    go(toKey(entry.Key.slice(0, entry.Key.lastIndexOf("/") + 1)));
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     notice(error.message, { isBad: true });

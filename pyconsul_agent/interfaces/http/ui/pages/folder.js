@@ -5,6 +5,7 @@ import { refresh } from "../core/live.js";
 import { Page } from "../core/page.js";
 import { go, toHistory, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { readCurrent, requireUnchanged } from "../model/current.js";
 import { CHANGES, changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { may } from "../model/rights.js";
 import { count, number } from "../model/words.js";
@@ -134,7 +135,11 @@ async function forget(folder, past) {
     action: `Delete ${count(keys.length, "key")}`,
     typed: keys.length > CARELESS_MAX ? folder : "",
   });
-  if (!isSure || !(await attempt(() => remove(`${keyUrl(folder)}?recurse`), `${folder} was deleted`))) return;
+  const removeConfirmed = async () => {
+    requireUnchanged(keys, await readCurrent(`${keyUrl(folder)}?keys`));
+    await remove(`${keyUrl(folder)}?recurse`);
+  };
+  if (!isSure || !(await attempt(removeConfirmed, `${folder} was deleted`))) return;
   refresh(CHANGES);
   go(toKey(folder.replace(/[^/]*\/$/, "")));
 }

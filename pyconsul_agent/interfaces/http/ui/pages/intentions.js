@@ -6,7 +6,7 @@ import { go, route, to, toHistory } from "../core/route.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { matcher, serviceNames } from "../model/catalog.js";
-import { decidedBy, forget, hrefOf, INTENTIONS, nameOf, needsJWT, save } from "../model/intentions.js";
+import { decidedBy, forget, hrefOf, INTENTIONS, nameOf, needsJWT } from "../model/intentions.js";
 import { may, mayAny, mayNow } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { intentionForm } from "../parts/intention-form.js";
@@ -47,17 +47,21 @@ export function intentionsPage(page) {
   const openForm = async () => {
     const wanted = route().rest[0];
     if (!wanted) return;
+    const address = location.href;
     // Consul's own addresses name the namespaces as well: default:web:default:db.
     const short = wanted.replace(/^[^:]*:([^:]*):[^:]*:([^:]*)$/, "$1:$2");
     const known =
       wanted === "create"
         ? undefined
-        : (intentions.data ?? (await ask(INTENTIONS)).data).find(
+        : (await ask(INTENTIONS)).data.find(
             (/** @type {Intention} */ intention) => !intention.SourcePeer && nameOf(intention) === short,
           );
-    const result = await intentionForm(known, names(), known && !(await mayNow("intention", known.DestinationName)));
-    if (result === "delete") await askAndForget(known);
-    else if (result) await attempt(() => save(result), "The intention was stored");
+    const isReadOnly = known && !(await mayNow("intention", known.DestinationName));
+    if (location.href !== address) return;
+    // The form cannot show HTTP rules.
+    if (known?.Permissions?.length) return go(hrefOf(known), { replace: true });
+    const toDelete = await intentionForm(known, intentions, names(), isReadOnly);
+    if (toDelete) await askAndForget(toDelete);
     refresh(INTENTIONS);
     if (route().section === "intentions") go(to("intentions"), { replace: true });
   };

@@ -4,6 +4,7 @@ import { NO_PATH } from "../core/api.js";
 import { fitsAPath, route, toHistory, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { matcher } from "../model/catalog.js";
+import { keptDraft } from "../model/draft.js";
 import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { KeyTree, ROOT } from "../model/key-tree.js";
 import { mayAny } from "../model/rights.js";
@@ -14,7 +15,7 @@ import { pageHead } from "../parts/page-head.js";
 import { Rows } from "../parts/rows.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, loading, whenThere } from "../parts/states.js";
-import { entryPanel, drafts } from "./entry.js";
+import { entryPanel } from "./entry.js";
 import { folderPanel } from "./folder.js";
 import { newKeyPanel } from "./new-key.js";
 
@@ -202,7 +203,7 @@ function lineRow({ key, name, depth, isFolder, isOpen }, chosen, tree) {
           },
           name,
         ),
-        drafts.has(key) && h("span", { class: "tag" }, "draft"),
+        keptDraft(key) && h("span", { class: "tag" }, "draft"),
       ),
     ],
   };

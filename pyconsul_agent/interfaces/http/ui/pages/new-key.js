@@ -3,11 +3,11 @@
 import { put } from "../core/api.js";
 import { go, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { Draft } from "../model/draft.js";
 import { isJson, jsonProblem } from "../model/value.js";
 import { confirmed } from "../parts/dialog.js";
+import { draftStatus, formEvents, saveDraft } from "../parts/draft.js";
 import { expiryField, writeUrl } from "../parts/expiry.js";
-import { notice } from "../parts/notice.js";
-import { Refusal } from "../core/api.js";
 import { crumbs } from "./crumbs.js";
 
 /**
@@ -16,39 +16,37 @@ import { crumbs } from "./crumbs.js";
  * @returns {import("./keys.js").Panel}
  */
 export function newKeyPanel(page, folder) {
-  const state = { key: folder, text: "", expireAfter: "", problem: "" };
-  const create = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const key = state.key.replace(/^\/+/, "");
-    const problem = isJson(key, state.text) && state.text ? jsonProblem(state.text) : null;
+  const draft = new Draft(
+    {
+      noun: "key",
+      start: { key: folder, text: "", expireAfter: "" },
+      exists: ({ key }) => `Key ${key} already exists.`,
+      send: ({ key, text, expireAfter }) => put(writeUrl(key, "cas=0", expireAfter), text),
+    },
+    page.redraw,
+  );
+  const create = async () => {
+    const { key, text } = draft.value;
+    const problem = isJson(key, text) && text ? jsonProblem(text) : null;
     const question = {
       title: `Store ${key} as is?`,
       text: h("p", { class: "problem" }, problem),
       action: "Store invalid JSON",
     };
     if (problem && !(await confirmed(question))) return;
-    try {
-      if (await put(writeUrl(key, "cas=0", state.expireAfter), state.text)) {
-        notice(`${key} was stored`);
-        return go(key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
-      }
-      state.problem = `Key ${key} already exists.`;
-    } catch (error) {
-      if (!(error instanceof Refusal)) throw error;
-      state.problem = error.message;
-    }
-    page.redraw();
+    if (await saveDraft(draft, `${key} was stored`)) go(key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
   };
   return {
     stop() {},
     view: () => {
-      const hint = isJson(state.key, state.text) && state.text ? jsonProblem(state.text) : null;
+      const { key, text } = draft.value;
+      const hint = isJson(key, text) && text ? jsonProblem(text) : null;
       return [
         crumbs(`${folder}new`),
         h("h2", null, "New key"),
         h(
           "form",
-          { class: "form", onsubmit: create },
+          { class: "form", ...formEvents(draft, create) },
           h(
             "label",
             { class: "field" },
@@ -59,7 +57,7 @@ export function newKeyPanel(page, folder) {
               autofocus: true,
               autocomplete: "off",
               spellcheck: "false",
-              oninput: (/** @type {any} */ event) => Object.assign(state, { key: event.target.value, problem: "" }),
+              oninput: (/** @type {any} */ event) => draft.set({ key: event.target.value.replace(/^\/+/, "") }),
             }),
             h("small", null, "A slash creates a folder."),
           ),
@@ -70,15 +68,15 @@ export function newKeyPanel(page, folder) {
             h("textarea", {
               rows: 12,
               spellcheck: "false",
-              oninput: (/** @type {any} */ event) => ((state.text = event.target.value), page.redraw()),
+              oninput: (/** @type {any} */ event) => draft.set({ text: event.target.value }),
             }),
           ),
-          expiryField("", (text) => Object.assign(state, { expireAfter: text, problem: "" })),
+          expiryField("", (expireAfter) => draft.set({ expireAfter })),
           hint && h("p", { class: "soft", role: "status" }, hint),
-          state.problem && h("p", { class: "problem", role: "alert" }, state.problem),
+          draftStatus(draft),
           h(
             "div",
-            { class: "actions" },
+            { class: "actions", key: "actions" },
             h("button", { type: "submit", class: "primary" }, "Store the key"),
             h("a", { class: "button", href: toKey(folder) }, "Cancel"),
           ),

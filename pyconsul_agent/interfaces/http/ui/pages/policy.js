@@ -1,11 +1,11 @@
 /** One policy, or a new one: its rules, and who has it. */
 
-import { url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { accessForm, textField } from "../parts/access-form.js";
+import { withEndingsOf } from "../model/value.js";
+import { accessEditor, accessForm, textField } from "../parts/access-form.js";
 import { pageHead } from "../parts/page-head.js";
-import { whenFound } from "../parts/states.js";
+import { whenEditable } from "../parts/states.js";
 
 /**
  * @typedef {import("../model/types.js").Policy} Policy
@@ -18,41 +18,28 @@ const START = 'service_prefix "" {\n  policy = "read"\n}\nnode_prefix "" {\n  po
 
 /** @type {import("../core/page.js").PageMaker} */
 export function policyPage(page) {
-  const id = page.route.rest[1] === "create" ? "" : page.route.rest[1];
+  const { id, source, draft } = accessEditor(page, "policy", { Name: "", Description: "", Rules: START }, "?warnings");
   page.title = id ? "Policy" : "New policy";
-  const source = id ? page.watch(url`/v1/acl/policy/${id}?warnings`, { every: 10_000 }) : null;
   const tokens = id ? page.watch(`/v1/acl/tokens?policy=${encodeURIComponent(id)}`, { every: 10_000 }) : null;
-  const state = { problem: "" };
-  /** @type {Partial<Policy> | null} */
-  let draft = id ? null : { Name: "", Description: "", Rules: START };
-  const set = (/** @type {Partial<Policy>} */ change) => (
-    Object.assign(/** @type {object} */ (draft), change),
-    page.redraw()
-  );
 
   const form = () => {
-    if (!draft) {
-      const { ID, Name, Description, Rules, Datacenters } = source?.data;
-      draft = { ID, Name, Description, Rules, Datacenters };
-    }
-    const thing = draft;
+    /** @type {Partial<Policy>} */
+    const thing = draft.value;
     const isFixed = id.startsWith(BUILT_IN);
     return accessForm({
       kind: "policy",
       id,
       name: thing.Name ?? "",
-      thing,
-      page,
-      state,
+      draft,
       isFixed,
       fields: [
-        textField("Name", thing.Name ?? "", (Name) => set({ Name }), {
+        textField("Name", thing.Name ?? "", (Name) => draft.set({ Name }), {
           required: true,
           pattern: "[A-Za-z0-9_\\-]{1,128}",
           title: "Letters, digits, - and _",
           autofocus: !id,
         }),
-        textField("Description", thing.Description ?? "", (Description) => set({ Description })),
+        textField("Description", thing.Description ?? "", (Description) => draft.set({ Description })),
         h(
           "label",
           { class: "field" },
@@ -62,7 +49,8 @@ export function policyPage(page) {
             rows: 14,
             spellcheck: "false",
             readonly: isFixed,
-            oninput: (/** @type {any} */ event) => set({ Rules: event.target.value }),
+            oninput: (/** @type {any} */ event) =>
+              draft.set({ Rules: withEndingsOf(draft.base.Rules, event.target.value) }),
           }),
           h(
             "small",
@@ -72,7 +60,7 @@ export function policyPage(page) {
               : "Kinds: key, service, node, agent, session, event, query, each also with _prefix; acl, operator, keyring. Levels: read, write, deny.",
           ),
         ),
-        (source?.data.Warnings ?? []).map((/** @type {string} */ warning) =>
+        (source?.data?.Warnings ?? []).map((/** @type {string} */ warning) =>
           h("p", { class: "problem", role: "status" }, `Warning: ${warning}`),
         ),
       ],
@@ -81,8 +69,8 @@ export function policyPage(page) {
   const up = { href: to("acls", "policies"), label: "Policies" };
   return () =>
     source
-      ? whenFound(source, { up, title: "Policy" }, () => [
-          pageHead({ up, title: source.data.Name, about: source.data.Description }),
+      ? whenEditable(draft, source, { up, title: "Policy" }, (/** @type {Policy} */ policy) => [
+          pageHead({ up, title: policy.Name, about: policy.Description }),
           h(
             "div",
             { class: "with-side", key: "body" },

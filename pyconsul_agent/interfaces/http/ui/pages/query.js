@@ -5,15 +5,18 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
+import { contentOf } from "../model/content.js";
+import { readCurrent } from "../model/current.js";
+import { Draft } from "../model/draft.js";
 import { QUERY_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
 import { count } from "../model/words.js";
 import { confirmed } from "../parts/dialog.js";
-import { documentForm, draftOf } from "../parts/document.js";
+import { documentForm } from "../parts/document.js";
 import { addressOf } from "../parts/instance.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
-import { whenFound } from "../parts/states.js";
+import { whenEditable } from "../parts/states.js";
 import { inWords, QUERIES } from "./queries.js";
 
 /** @typedef {{ Datacenter: string, Failovers: number, Nodes: import("../model/types.js").Instance[] }} Result */
@@ -30,7 +33,11 @@ export function queryPage(page) {
 /** @param {import("../core/page.js").Page} page */
 function newQuery(page) {
   page.title = "New query";
-  const draft = { ...draftOf(START), isChanged: true };
+  const send = async (/** @type {object} */ query) => {
+    const { data } = await ask(QUERIES, { method: "POST", body: query });
+    go(to("queries", data.ID));
+  };
+  const draft = new Draft({ noun: "query", start: START, send }, page.redraw);
   const names = serviceNames(page);
   return () => [
     pageHead({ up: UP(), title: "New query" }),
@@ -39,22 +46,25 @@ function newQuery(page) {
       fields: QUERY_FIELDS,
       services: names(),
       draft,
-      redraw: page.redraw,
       action: "Store it",
-      save: async (query) => {
-        const { data } = await ask(QUERIES, { method: "POST", body: query });
-        go(to("queries", data.ID));
-      },
     }),
   ];
 }
 
 /** @param {import("../core/page.js").Page} page @param {string} id */
 function knownQuery(page, id) {
-  const source = page.watch(url`/v1/query/${id}`);
+  const path = url`/v1/query/${id}`;
+  const source = page.watch(path, { isUncached: true });
   const names = serviceNames(page);
-  let index = 0;
-  let draft = draftOf({});
+  const draft = new Draft(
+    {
+      noun: "query",
+      content: ([{ ID, ...query }]) => contentOf(query),
+      read: () => readCurrent(path),
+      send: (query) => put(path, query),
+    },
+    page.redraw,
+  );
   /**
    * @type {{ Datacenter: string, Failovers: number, Nodes: import("../model/types.js").Instance[] } | null}
    */
@@ -65,13 +75,8 @@ function knownQuery(page, id) {
       page.redraw();
     }, "The query has run");
   return () =>
-    whenFound(source, { up: UP(), title: "Query" }, () => {
-      const { CreateIndex, ModifyIndex, ID, ...query } = source.data[0];
+    whenEditable(draft, source, { up: UP(), title: "Query" }, ([query]) => {
       page.title = query.Name || "Query";
-      if (!draft.isChanged && index !== ModifyIndex) {
-        index = ModifyIndex;
-        draft = { ...draftOf(query), isRaw: draft.isRaw };
-      }
       return [
         pageHead({
           up: UP(),
@@ -102,11 +107,9 @@ function knownQuery(page, id) {
           fields: QUERY_FIELDS,
           services: names(),
           draft,
-          redraw: page.redraw,
           action: "Save",
           // A query without a name belongs to whoever knows its ID.
           isReadOnly: Boolean(query.Name || query.Template?.Type) && !may("query", query.Name),
-          save: (changed) => put(url`/v1/query/${id}`, changed),
           others: h(
             "button",
             { type: "button", class: "danger", onclick: () => void forget(id, query.Name) },

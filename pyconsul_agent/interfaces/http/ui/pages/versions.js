@@ -1,6 +1,7 @@
 /** The versions of a key that the journal has, and the way back to one of them. */
 
 import { keyUrl, put } from "../core/api.js";
+import { cluster } from "../core/connection.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { CHANGES, changesPath, watchChanges } from "../model/journal.js";
@@ -11,6 +12,7 @@ import { actionWord, actorView, momentLink } from "../parts/change.js";
 import { reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
 import { diffView } from "../parts/diff.js";
+import { readExpiry } from "../parts/expiry.js";
 import { notice } from "../parts/notice.js";
 
 /**
@@ -117,6 +119,7 @@ function versionLine(version, entry) {
 async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
   const [present, earlier] = [decode(entry?.Value ?? null), decode(Value)];
   const [before, after] = [readable(present), readable(earlier)];
+  const expires = entry && cluster.isLed && (await readExpiry(Key));
   const isSure = await confirmed({
     title: may("key", Key)
       ? `Roll ${Key} back to index ${number(Index)}?`
@@ -130,6 +133,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
           )
         : diffView(before, after),
       entry?.Session && h("p", { class: "problem" }, "A session holds a lock on this key. Its holder is not notified."),
+      expires && h("p", null, "The key will become permanent."),
       entry && entry.Flags !== Flags && h("p", null, `Its flags change from ${entry.Flags} to ${Flags}.`),
     ],
     action: may("key", Key) ? "Roll back" : "",

@@ -1,39 +1,48 @@
 /** The frame that tokens, policies and roles are edited in. */
 
-import { Refusal } from "../core/api.js";
+import { url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { forget, store } from "../model/access.js";
+import { forget, read, store } from "../model/access.js";
+import { Draft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
-import { attempt, notice } from "./notice.js";
+import { draftStatus, formEvents } from "./draft.js";
+import { attempt } from "./notice.js";
 
 /** @typedef {import("../model/access.js").Kind} Kind */
 
 const PLURAL = { token: "tokens", policy: "policies", role: "roles" };
 
 /**
- * @param {{ kind: Kind, id: string, name: string, thing: any, page: import("../core/page.js").Page,
- *   state: { problem: string }, fields: import("../core/view.js").Child, isFixed?: boolean }} options
- *   `isFixed`: built in, so it cannot be deleted
+ * Returns the ID in the page's address, the query for that object, and its draft. A new object has only a draft.
+ * @param {import("../core/page.js").Page} page
+ * @param {Kind} kind
+ * @param {object} start the content of a new one
  */
-export function accessForm({ kind, id, name, thing, page, state, fields, isFixed }) {
-  const save = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    try {
-      const stored = await store(kind, id, thing);
-      state.problem = "";
-      notice("Stored");
+export function accessEditor(page, kind, start, query = "") {
+  const id = page.route.rest[1] === "create" ? "" : page.route.rest[1];
+  const source = id ? page.watch(url`/v1/acl/${kind}/${id}` + query, { every: 10_000, isUncached: true }) : null;
+  /** @type {import("../model/draft.js").Editor} */
+  const editor = {
+    noun: kind,
+    async send(value) {
+      const stored = await store(kind, id, value);
       refresh(`/v1/acl/${PLURAL[kind]}`);
-      if (kind === "policy") refresh("/v1/acl/policy/");
       if (!id) go(to("acls", PLURAL[kind], stored.AccessorID ?? stored.ID));
-    } catch (error) {
-      if (!(error instanceof Refusal)) throw error;
-      state.problem = error.message;
-    }
-    page.redraw();
+    },
   };
+  if (id) editor.read = (value) => read(kind, id, value.Local);
+  else editor.start = start;
+  return { id, source, draft: new Draft(editor, page.redraw) };
+}
+
+/**
+ * @param {{ kind: Kind, id: string, name: string, draft: Draft, fields: import("../core/view.js").Child,
+ *   isFixed?: boolean }} options `isFixed`: built in, so it cannot be deleted
+ */
+export function accessForm({ kind, id, name, draft, fields, isFixed }) {
   const leave = async () => {
     const isSure = await confirmed({
       title: `Delete the ${kind} ${name}?`,
@@ -53,13 +62,13 @@ export function accessForm({ kind, id, name, thing, page, state, fields, isFixed
   };
   return h(
     "form",
-    { class: "form", key: "form", onsubmit: save },
+    { class: "form", key: "form", ...formEvents(draft) },
     h("fieldset", { class: "form", disabled: !may("acl") }, fields),
-    state.problem && h("p", { class: "problem", role: "alert" }, state.problem),
+    draftStatus(draft),
     may("acl") &&
       h(
         "div",
-        { class: "actions" },
+        { class: "actions", key: "actions" },
         h("button", { type: "submit", class: "primary" }, id ? "Save" : `Create the ${kind}`),
         id && !isFixed && h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
       ),

@@ -2,6 +2,7 @@
 
 import { keyUrl, url } from "../core/api.js";
 import { h } from "../core/view.js";
+import { readCurrent } from "../model/current.js";
 import { duration } from "../model/words.js";
 import { timeView } from "./since.js";
 
@@ -18,7 +19,13 @@ function expiryUrl(key) {
 
 /** It polls, because a renewal changes no index. @param {import("../core/page.js").Page} page @param {string} key */
 export function watchExpiry(page, key) {
-  return page.watch(expiryUrl(key), { every: POLL_MS });
+  return page.watch(expiryUrl(key), { every: POLL_MS, isUncached: true });
+}
+
+/** Reads a key's `ExpireAfter` before a write; empty if it is permanent. @param {string} key @returns {Promise<string>} */
+export async function readExpiry(key) {
+  const rows = await readCurrent(expiryUrl(key), ["missing", "absent"]);
+  return rows?.[0]?.ExpireAfter ?? "";
 }
 
 /** @param {string} key @param {string} query @param {string} expireAfter empty for a permanent key */

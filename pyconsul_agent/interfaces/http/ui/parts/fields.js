@@ -4,6 +4,7 @@
  */
 
 import { h } from "../core/view.js";
+import { withEndingsOf } from "../model/value.js";
 
 /**
  * @typedef {import("../core/view.js").Child} Child
@@ -99,7 +100,7 @@ function fieldView(field, value, editOwner, of) {
           spellcheck: "false",
           // Commas would disappear under the fingers if a list were stored at every letter.
           [field.kind === "words" || field.kind === "pairs" ? "onchange" : "oninput"]: (/** @type {any} */ event) =>
-            set(parsed(field.kind, event.target.value)),
+            set(parsed(field.kind, event.target.value, found)),
         }),
     field.hint && h("small", null, field.hint),
   );
@@ -166,8 +167,9 @@ function unusedName(one, taken) {
   return `${one}-${number}`;
 }
 
-/** @param {string | undefined} kind @param {string} text */
-function parsed(kind, text) {
+/** @param {string | undefined} kind @param {string} text @param {unknown} previous */
+function parsed(kind, text, previous) {
+  if (kind === "lines") return withEndingsOf(String(previous), text);
   if (kind === "number") return text === "" ? undefined : Number(text);
   if (kind !== "words" && kind !== "pairs") return text;
   const words = text.split(/[\s,]+/).filter(Boolean);

@@ -125,6 +125,18 @@ export function whenFound(source, head, show, also) {
 }
 
 /**
+ * The same for an editor, which keeps what was typed even if its object is gone or cannot be read.
+ * @param {import("../model/draft.js").Draft} draft
+ * @param {Live} source
+ * @param {{ title: string, up: { href: string, label: string } }} head
+ * @param {(stored: any) => Child} show
+ */
+export function whenEditable(draft, source, head, show) {
+  draft.follow(source.data);
+  return draft.shown ? show(draft.shown) : [pageHead(head), whenThere(source, loading)];
+}
+
+/**
  * The usual course: loading, trouble, nothing, or something.
  * @param {Live} source
  * @param {() => Child} show

@@ -1,8 +1,10 @@
 /** The ways back: a tree of keys or a config entry as it was. Each shows what it will change, and changes only that. */
 
-import { ask, put, Refusal, remove, url } from "../core/api.js";
+import { ask, put, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
+import { contentOf } from "../model/content.js";
+import { readCurrent } from "../model/current.js";
 import { CHANGES, changesPath } from "../model/journal.js";
 import { count, listed, moment, number, sentence } from "../model/words.js";
 import { confirmed } from "./dialog.js";
@@ -97,8 +99,9 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
   const earlier = Action === "create" ? null : (await ask(path)).data.Changes?.[0]?.Previous?.Entry;
   if (earlier === undefined) return notice("The version before this change is no longer kept.", { isBad: true });
   const address = url`/v1/config/${Type}/${Name}`;
-  const present = await entryAt(address);
-  const [before, after] = [present, earlier].map((entry) => (entry ? JSON.stringify(bodyOf(entry), null, 2) : ""));
+  /** @type {ConfigEntry | null} */
+  const present = await readCurrent(address);
+  const [before, after] = [present, earlier].map((entry) => (entry ? JSON.stringify(contentOf(entry), null, 2) : ""));
   const isSure = await confirmed({
     title: `Restore the ${Type} of ${Name} to before ${moment(at)}?`,
     text: [
@@ -113,7 +116,7 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
   });
   if (!isSure) return;
   const cas = `?cas=${present?.ModifyIndex ?? 0}`;
-  const isDone = await (earlier ? put(`/v1/config${cas}`, bodyOf(earlier)) : remove(address + cas));
+  const isDone = await (earlier ? put(`/v1/config${cas}`, contentOf(earlier)) : remove(address + cas));
   notice(
     isDone ? `Restored: the ${Type} of ${Name}` : "It was just changed by another client, so it was not restored.",
     {
@@ -121,19 +124,4 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
     },
   );
   for (const start of [CHANGES, address]) refresh(start);
-}
-
-/** @param {ConfigEntry} entry */
-function bodyOf({ CreateIndex, ModifyIndex, ...body }) {
-  return body;
-}
-
-/** @param {string} address @returns {Promise<ConfigEntry | null>} */
-async function entryAt(address) {
-  try {
-    return (await ask(address)).data;
-  } catch (error) {
-    if (error instanceof Refusal && error.trouble === "missing") return null;
-    throw error;
-  }
 }

@@ -1,0 +1,192 @@
+/** No editor or button undoes another client's change. The token's editor has its own file, which is in the gate. */
+
+import assert from "node:assert/strict";
+import { generateKeyPairSync } from "node:crypto";
+import { ask, browse, guarded, save, secured, settled, until, visit } from "./browser.mjs";
+import { button, manage, storedAt, testEditor } from "./editors.mjs";
+
+const { publicKey } = generateKeyPairSync("rsa", { modulusLength: 2048 });
+const JWT = { Type: "jwt", Config: { JWTValidationPubKeys: [publicKey.export({ type: "spki", format: "pem" })] } };
+const NOT_DELETED = "It was just changed by another client, so it was not deleted.";
+
+testEditor("policy", {
+  async create() {
+    const { ID } = await manage("acl/policy", "PUT", { Name: "edited", Rules: 'acl = "write"', Datacenters: ["dc1"] });
+    return { address: `acls/policies/${ID}`, ...storedAt(`acl/policy/${ID}`) };
+  },
+  changes: [{ Rules: 'acl = "read"\r\n' }, { Rules: 'acl = "deny"' }],
+});
+
+testEditor("role", {
+  async create() {
+    const { ID } = await manage("acl/role", "PUT", { Name: "edited", Policies: [{ Name: "global-management" }] });
+    return { address: `acls/roles/${ID}`, ...storedAt(`acl/role/${ID}`) };
+  },
+  changes: [{ Policies: [] }, { TemplatedPolicies: [{ TemplateName: "builtin/dns" }] }],
+});
+
+testEditor("auth method", {
+  async create() {
+    await manage("acl/auth-method", "PUT", { Name: "edited", ...JWT });
+    return { address: "acls/auth-methods/edited", ...storedAt("acl/auth-method/edited") };
+  },
+  changes: [{ MaxTokenTTL: "5m" }, { DisplayName: "Staff" }],
+});
+
+testEditor("binding rule", {
+  async create() {
+    await manage("acl/auth-method", "PUT", { Name: "with-rule", ...JWT });
+    const { ID } = await manage("acl/binding-rule", "PUT", {
+      AuthMethod: "with-rule",
+      BindType: "role",
+      BindName: "admins",
+    });
+    return { address: "acls/auth-methods/with-rule", ...storedAt(`acl/binding-rule/${ID}`) };
+  },
+  async reveal(page) {
+    await page.getByRole("button", { name: /^role / }).click();
+    await page.getByLabel("Selector").waitFor();
+  },
+  action: "Save the rule",
+  changes: [{ BindName: "staff" }, { BindName: "guests" }],
+});
+
+testEditor("entry", {
+  async create() {
+    const Subsets = { first: {}, second: {}, theirs: {} };
+    await manage("config", "PUT", { Kind: "service-resolver", Name: "edited", Subsets });
+    return { address: "config/service-resolver/edited", ...storedAt("config/service-resolver/edited", "config") };
+  },
+  label: "Default subset",
+  field: "DefaultSubset",
+  changes: [{ ConnectTimeout: "3s" }, { Meta: { owner: "shop" } }],
+});
+
+testEditor("query", {
+  async create() {
+    const { ID } = await manage("query", "POST", { Name: "edited", Service: { Service: "web" } });
+    return { address: `queries/${ID}`, ...storedAt(`query/${ID}`) };
+  },
+  label: /^Name$/,
+  field: "Name",
+  changes: [{ DNS: { TTL: "5s" } }, { Service: { Service: "db", NodeMeta: { rack: "a" } } }],
+});
+
+testEditor("intention", {
+  async create() {
+    const intention = { SourceName: "web", DestinationName: "edited", Action: "allow", Meta: { owner: "shop" } };
+    const { ID } = await manage("connect/intentions", "POST", intention);
+    return { address: "intentions/web:edited", ...storedAt(`connect/intentions/${ID}`) };
+  },
+  label: "Why",
+  field: "Description",
+  action: "Store it",
+  changes: [{ Action: "deny" }, { Meta: { owner: "security" } }],
+});
+
+testEditor("key", {
+  async create() {
+    await manage("kv/edited", "PUT", "start");
+    const read = async () => {
+      const [{ Value, Flags }] = await manage("kv/edited");
+      const [expiry] = await manage("kv-expiry/edited");
+      return { Value: atob(Value), Flags, ExpireAfter: expiry?.ExpireAfter };
+    };
+    const change = async (fields) => {
+      const { Value, Flags, ExpireAfter } = { ...(await read()), ...fields };
+      await manage(`kv-expiry/edited?flags=${Flags}&expire-after=${ExpireAfter}`, "PUT", Value);
+    };
+    return { ...storedAt("kv/edited"), address: "kv/edited/edit", read, change };
+  },
+  label: "Value of edited",
+  field: "Value",
+  confirm: "Store the change",
+  changes: [{ Flags: 7, ExpireAfter: "1h" }, { ExpireAfter: "2h" }],
+});
+
+guarded("check-and-set catches a change between the last read and the write", async (page) => {
+  await manage("kv/raced", "PUT", "start");
+  await visit(page, "kv/raced/edit", secured);
+  await page.route("**/v1/kv/raced?cas=*", async (route) => {
+    await manage("kv/raced", "PUT", "theirs");
+    await route.fallback();
+  });
+  await page.getByLabel("Value of raced").fill("mine");
+  await save(page);
+  await button(page, "Take theirs").click();
+  assert.equal(await manage("kv/raced?raw"), "theirs");
+});
+
+guarded("a new intention or auth method replaces no existing one", async (page) => {
+  const path = "connect/intentions/exact?source=web&destination=taken";
+  await manage(path, "PUT", { Action: "deny" });
+  await visit(page, "intentions/create", secured);
+  await page.getByLabel("From").fill("web");
+  await page.getByLabel("To", { exact: true }).fill("taken");
+  await button(page, "Store it").click();
+  await page.getByText("This intention already exists.").waitFor();
+  assert.equal((await manage(path)).Action, "deny");
+  await manage("acl/auth-method", "PUT", { Name: "taken", ...JWT });
+  await visit(page, "acls/auth-methods/create", secured);
+  await page.getByLabel("Name").fill("taken");
+  await button(page, "Create the auth method").click();
+  await page.getByText("This auth method already exists.").waitFor();
+});
+
+for (const [noun, address, request, confirm, write] of [
+  ["folder", "kv/doomed/", "Delete the folder", "Delete 1 key", (name) => manage(`kv/doomed/${name}`, "PUT", "")],
+  [
+    "config entry",
+    "config/service-defaults/doomed",
+    "Delete",
+    "Delete the entry",
+    (name) => manage("config", "PUT", { Kind: "service-defaults", Name: "doomed", Meta: { name } }),
+  ],
+  [
+    "intention",
+    "intentions",
+    "Delete web:doomed",
+    "Delete it",
+    (Action) => manage("connect/intentions/exact?source=web&destination=doomed", "PUT", { Action }),
+  ],
+])
+  guarded(`the ${noun} is not deleted if it changed during the question`, async (page) => {
+    await write("allow");
+    await visit(page, address, secured);
+    await button(page, request).click();
+    await button(page, confirm).waitFor();
+    await write("deny");
+    await button(page, confirm).click();
+    await page.getByText(NOT_DELETED).waitFor();
+  });
+
+browse("a key's draft stays in its datacenter", async (page) => {
+  for (const dc of ["dc1", "dc2"]) await ask(`/v1/kv/trial/twin?dc=${dc}`, "PUT", dc);
+  const value = page.getByLabel("Value of trial/twin");
+  await visit(page, "kv/trial/twin/edit");
+  await value.fill("mine");
+  await visit(page, "../dc2/kv/trial/twin/edit");
+  assert.equal(await value.inputValue(), "dc2");
+  await page.goBack();
+  await settled(page);
+  assert.equal(await value.inputValue(), "mine");
+  await button(page, "Discard my changes").click();
+  await ask("/v1/kv/trial/twin?dc=dc2", "DELETE");
+});
+
+guarded("a key's draft ends with the login", async (page) => {
+  await manage("kv/private", "PUT", "secret");
+  await visit(page, "kv/private/edit", secured);
+  await page.getByLabel("Value of private").fill("another secret");
+  await button(page, "Log out").click();
+  await page.getByText("Your token may not see this").waitFor();
+  assert.equal(await page.locator("textarea").count(), 0);
+});
+
+guarded("a policy's rules keep their Windows line endings", async (page) => {
+  const { ID } = await manage("acl/policy", "PUT", { Name: "windows", Rules: 'acl = "read"\r\n' });
+  await visit(page, `acls/policies/${ID}`, secured);
+  await page.getByLabel("Rules").fill('# none\nacl = "deny"\n');
+  await button(page, "Save").click();
+  await until(async () => (await manage(`acl/policy/${ID}`)).Rules === '# none\r\nacl = "deny"\r\n', "stored");
+});
