@@ -4,6 +4,9 @@ The sources need no build step. Each module becomes a function that returns its 
 that it imports. Only a strict syntax is accepted: `import { … } from "./x.js"`, and `export` before a declaration.
 Whole-line comments, type annotations and indentation are stripped, so strings must not span lines, and a line with an
 odd number of backticks is rejected. The only I/O is reading the source files.
+
+Exports become variables of the whole script, so most imports need no code. An export must therefore not have the name
+of one of the browser's globals, which it would hide from all modules.
 """
 
 from __future__ import annotations
@@ -16,6 +19,8 @@ from pyconsul_agent import patterns
 
 FileReader = Callable[[str], str]
 """A callable that returns a file's text, given its path in the web interface's directory."""
+Exports = dict[str, str]
+"""The script's variable for each name that a module exports. They differ if an earlier module exports that name too."""
 
 _IMPORT_PATTERN = patterns.pattern(r'^import (?:\{([^}]*)\} from )?"(\.[^"]+)";$', re.MULTILINE)
 _EXPORT_PATTERN = patterns.pattern(r"^export (?=(?:async )?(?:function|class|const) (\w+))", re.MULTILINE)
@@ -35,53 +40,57 @@ def bundle_script(entry: str, read: FileReader) -> str:
 
     >>> files = {"a.js": 'import { b as c } from "./b.js";\nc();', "b.js": "export function b() {}"}
     >>> print(bundle_script("a.js", files.__getitem__).rstrip())
-    const m0 = (() => {
+    const {b} = (() => {
     function b() {}
     return {b};
     })();
-    const m1 = (() => {
-    const {b:c}=m0;
+    const {} = (() => {
+    const c=b;
     c();
     return {};
     })();
     """
-    names: dict[str, str] = {}
     parts: list[str] = []
-    _add(entry, read, names, parts, ())
+    _add(entry, read, {}, parts, ())
     return "".join(parts)
 
 
-def _add(path: str, read: FileReader, names: dict[str, str], parts: list[str], importers: tuple[str, ...]) -> str:
-    """Add the module at `path` to `parts` if it is new, and return the name of the variable with its exports."""
-    if path in names:
-        return names[path]
+def _add(
+    path: str, read: FileReader, modules: dict[str, Exports], parts: list[str], importers: tuple[str, ...]
+) -> Exports:
+    """Add the module at `path` to `parts` if it is new, and return its exports."""
+    if path in modules:
+        return modules[path]
     if path in importers:
         raise ValueError(f"circular import between modules: {' -> '.join((*importers, path))}")
 
     def imported(match: re.Match[str]) -> str:
         other = _add(
-            posixpath.normpath(posixpath.join(posixpath.dirname(path), match[2])), read, names, parts, import_chain
+            posixpath.normpath(posixpath.join(posixpath.dirname(path), match[2])), read, modules, parts, import_chain
         )
-        return f"const {{{_to_destructuring(match[1])}}}={other};" if match[1] else ""
+        return _declare_aliases(match[1] or "", other)
 
     import_chain = (*importers, path)
     text = _IMPORT_PATTERN.sub(imported, _without_comments(read(path)))
-    exports = _EXPORT_PATTERN.findall(text)
+    names = _EXPORT_PATTERN.findall(text)
     text = _EMPTY_EXPORT.sub("", _EXPORT_PATTERN.sub("", text)).strip()
     if other := _ANY_IMPORT_OR_EXPORT.search(text) or _UNCLOSED_TEMPLATE.search(text):
         raise ValueError(f"{path}: cannot bundle unsupported syntax: {other[0]}")
     text = _INDENTATION_PATTERN.sub("", _TYPE_ANNOTATION.sub("", text))
     text = "".join(map(_strip_needless_newline, text.splitlines(keepends=True)))
-    name = names[path] = f"m{len(names)}"
-    parts.append(f"const {name} = (() => {{\n{text}\nreturn {{{', '.join(exports)}}};\n}})();\n")
-    return name
+    taken_names = {name for exports in modules.values() for name in exports}
+    exports = {name: f"{name}${len(modules)}" if name in taken_names else name for name in names}
+    modules[path] = exports
+    variables = ",".join(name if name == variable else f"{name}:{variable}" for name, variable in exports.items())
+    parts.append(f"const {{{variables}}} = (() => {{\n{text}\nreturn {{{','.join(names)}}};\n}})();\n")
+    return exports
 
 
-def _to_destructuring(imports: str) -> str:
-    """Convert the import list `a, b as c` to the destructuring pattern `a,b:c`."""
-    return ",".join(
-        " ".join(specifier.split()).replace(" as ", ":") for specifier in imports.split(",") if specifier.strip()
-    )
+def _declare_aliases(imports: str, exports: Exports) -> str:
+    """Declare those names of an import list, such as `a, b as c`, that differ from their variables."""
+    specifiers = [specifier.split() for specifier in imports.split(",") if specifier.strip()]
+    variables = {words[-1]: exports[words[0]] for words in specifiers}
+    return "".join(f"const {name}={variable};" for name, variable in variables.items() if name != variable)
 
 
 def _strip_needless_newline(line: str) -> str:

@@ -97,6 +97,17 @@ def test_bundler_joins_list_lines_except_after_comment():
     assert "f(a,b, // or c,\nd,);" in ui_bundle.bundle_script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
 
 
+def test_bundler_keeps_exports_of_the_same_name_apart():
+    files = {
+        "a.js": 'import "./b.js";\nimport { x } from "./c.js";',
+        "b.js": "export const x = 1;",
+        "c.js": "export const x = 2;",
+    }
+    script = ui_bundle.bundle_script("a.js", files.__getitem__)
+    assert "const {x:x$1} = (() => {\nconst x = 2;" in script
+    assert "const x=x$1;" in script
+
+
 def test_ui_stays_within_size_budget():
     ui = with_ui()
     files = [
