@@ -185,7 +185,8 @@ class PlannedRestart:
         if not (node.is_server or node.servers_to_call()):
             return False
         try:
-            return bool(await node.call(STATUS_LEADER, DCSpecificRequest(datacenter=self._options.datacenter)))
+            leader = await node.call(STATUS_LEADER, DCSpecificRequest(datacenter=self._options.datacenter))
         except RPCError as error:
             self._log.debug("cannot ask for the leader", error=str(error))
             return False
+        return bool(leader)
