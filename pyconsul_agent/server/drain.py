@@ -50,6 +50,9 @@ class Drain:
         self._port.send_go_away()
         deadline = asyncio.get_running_loop().time() + RELEASE_TIMEOUT_S
         await poll_until(lambda: self._gate.is_idle and not self._port.has_calls_in_transit, deadline)
+        # The last responses may still be on their way, and the reset would discard them unread.
+        self._port.confirm_receipt()
+        await poll_until(lambda: not self._port.has_calls_in_transit, deadline)
         self._port.abort_callers()
 
     def _is_dispensable(self) -> bool:

@@ -245,6 +245,11 @@ class Session:
             self._queue_control_frame(encode_header(FrameType.GO_AWAY, 0, 0, GoAwayCode.NORMAL))
             self._queue_control_frame(self._pings.ping(now))
 
+    def confirm_receipt(self, now: float) -> None:
+        """After `go_away`, ping again. `is_go_away_in_transit` then also covers what has been sent since."""
+        if self._sent_go_away and self._end_reason is None:
+            self._queue_control_frame(self._pings.ping(now))
+
     @property
     def is_go_away_in_transit(self) -> bool:
         """Whether the peer may not have received the go-away yet. Its response to the following ping proves that."""

@@ -248,6 +248,12 @@ class MuxConnection:
         self.session.go_away(self._clock.monotonic())
         self.wake()
 
+    def confirm_receipt(self) -> None:
+        """After `go_away`, ask the peer to confirm that it has read everything so far."""
+        self.flush()  # the ping would overtake queued data
+        self.session.confirm_receipt(self._clock.monotonic())
+        self.wake()
+
     def end(self, reason: str = "session shutdown") -> None:
         """End the session; `run` returns soon and closes the connection."""
         self.session.end(reason)

@@ -113,6 +113,11 @@ class RPCServer:
         for session in list(self._sessions):
             session.go_away()
 
+    def confirm_receipt(self) -> None:
+        """Make `has_calls_in_transit` true until the callers have read the responses that were sent so far."""
+        for session in list(self._sessions):
+            session.confirm_receipt()
+
     @property
     def has_calls_in_transit(self) -> bool:
         """Whether calls that were sent before `send_go_away` took effect may still be on their way."""
