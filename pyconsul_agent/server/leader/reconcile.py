@@ -214,7 +214,8 @@ class Reconciler:
         identity = member.tags.get("id", "")
         node = self._store().tables.nodes.get(fold(member.name))
         skip_node_update = node is None or (node.address, node.id) == (member.address, identity)
-        if node is not None and identity and node.id and node.id != identity:
+        is_takeover = node is not None and bool(identity and node.id) and node.id != identity
+        if node is not None and is_takeover:
             self._log.info(
                 "A node with a different ID has taken over this name", name=node.node, former=node.id, id=identity
             )
@@ -238,6 +239,9 @@ class Reconciler:
                 skip_node_update=skip_node_update,
             ),
         )
+        if is_takeover and supports(member, Capability.SYNC_REQUESTS):
+            # The node still has its predecessor's services. Its agent was refused until now, and is backing off.
+            self._returning.request_report(member)
 
     def _claim_id(self, member: Member, server: ServerInfo) -> None:
         """Claim the server's ID. Raises ConsulError if another live server has it (a copied data directory)."""
