@@ -126,7 +126,6 @@ class Hold(ABC):
         """The times of the last successful renewal request, the last read of the keys, and the next renewal."""
         self._index = 0
         self._contention = ContentionBackoff()
-        self._was_queued = False
         self._loss_reason = "the lock has not been acquired"
 
     @property
@@ -166,8 +165,8 @@ class Hold(ABC):
             self._name = f"{settings.session_name} ({os.urandom(8).hex()})"
         try:
             with QueuePlace(self._caller, self._queue_name()) as place:
-                self._was_queued = await place.wait(self._acquire_deadline)
-                await self._wait_to_acquire()
+                await place.wait(self._acquire_deadline)
+                await self._wait_to_acquire(place)
         except BaseException:
             await shielded(self._caller, self.give_up(WAIT_OVERRUN_MAX_S))
             raise
@@ -177,14 +176,14 @@ class Hold(ABC):
         """Return a value that is equal for the waiters that Consul would treat alike."""
         return self.key, self.flags
 
-    async def _wait_to_acquire(self) -> None:
+    async def _wait_to_acquire(self, place: QueuePlace) -> None:
         caller = self._caller
         wait_s = 0.0
         errors = 0
         while True:
             failure = None
             try:
-                next_wait_s = await self._attempt(wait_s)
+                next_wait_s = await self._attempt(place, wait_s)
                 if next_wait_s is None:
                     return
                 wait_s = next_wait_s
@@ -204,14 +203,14 @@ class Hold(ABC):
                 kind = LockUnanswered if isinstance(failure, NoAnswer) else LockTimeout
                 raise kind(text if failure is None else f"{text}: {failure}") from failure
 
-    async def _attempt(self, wait_s: float) -> float | None:
+    async def _attempt(self, place: QueuePlace, wait_s: float) -> float | None:
         """Read the keys and try to acquire the lock. Returns None on success, or how long the next read may block."""
         caller = self._caller
         if not self.session:  # report a conflict before creating a session
             entries = await self._read_keys(caller, 0, self._limit_s())
             self._fencing_token(entries)
             await self._open()
-            if self._was_queued and not self._leaves_room(entries):
+            if not self._leaves_room(entries) and place.count_turn():
                 self._contention.give_way(caller.now() - self._renewed_at)
         await self._renew_if_due()
         wait_s = max(min(wait_s, min(self._acquire_deadline, self._renew_at) - caller.now()), 0)

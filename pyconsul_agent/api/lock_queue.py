@@ -7,11 +7,12 @@ Consul, like a waiter in another process. The queue therefore decides only who m
 each holder has its own session and fencing token, and a holder that hangs or loses the lock holds up no queue. For the
 same reason, it is always safe to skip the queue.
 
-There is no mutex, which a fork or a signal handler could find locked. Each change is one atomic list operation.
+There is no mutex, which a fork or a signal handler could find locked. Each change is one atomic operation.
 """
 
 from __future__ import annotations
 
+import itertools
 import os
 import threading
 from collections.abc import Hashable
@@ -20,6 +21,7 @@ from typing import Self
 from weakref import WeakValueDictionary
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller
+from pyconsul_agent.api.contention import TURNS_PER_PAUSE
 
 POLL_S = 0.5
 """How often a queued waiter checks the clock and its client. A waiting thread can only be interrupted this often."""
@@ -30,6 +32,7 @@ class _Queue:
 
     def __init__(self) -> None:
         self.places: list[QueuePlace] = []
+        self.turn_numbers = itertools.count(1)
 
 
 _QUEUES: WeakValueDictionary[Hashable, _Queue] = WeakValueDictionary()
@@ -50,6 +53,7 @@ class QueuePlace:
         """
         self._caller = caller
         self._thread_id = threading.get_ident()
+        self._has_waited = False
         self._turn = _ThreadTurn() if isinstance(caller, BlockingCaller) else _TaskTurn()
         self._queue = _QUEUES.setdefault((caller.connection or caller, self._turn.loop, lock), _Queue())
 
@@ -64,21 +68,26 @@ class QueuePlace:
         for first in self._queue.places[:1]:
             first._turn.give()
 
-    async def wait(self, deadline: float) -> bool:
-        """Wait for this waiter's turn, for the deadline, or until the client is closed. Return whether it had to wait.
+    async def wait(self, deadline: float) -> None:
+        """Wait for this waiter's turn, for the deadline, or until the client is closed.
 
         In each case the waiter then asks Consul, which yields the lock or the precise error.
         """
-        has_waited = False
         while not self._is_first() and not self._caller.is_closed():
             left_s = deadline - self._caller.now()
             if left_s <= 0:
                 break
-            if not has_waited and self._is_behind_own_thread():
+            if not self._has_waited and self._is_behind_own_thread():
                 break
-            has_waited = True
+            self._has_waited = True
             await self._turn.wait(min(left_s, POLL_S))
-        return has_waited
+
+    def count_turn(self) -> bool:
+        """Count a turn that leaves no room for other processes, and return whether to pause for them first."""
+        if not self._has_waited:
+            return False
+        turn_number = next(self._queue.turn_numbers)
+        return turn_number % TURNS_PER_PAUSE == 0
 
     def _is_first(self) -> bool:
         return self._queue.places[0] is self

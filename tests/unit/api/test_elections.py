@@ -15,6 +15,7 @@ from pyconsul_agent.api import elections, holds, jobs
 from pyconsul_agent.api.caller import BlockingCaller, run_blocking
 from pyconsul_agent.api.election_holds import NO_LOCK_DELAY_S, ElectionHold
 from pyconsul_agent.api.holds import LockSettings
+from pyconsul_agent.api.lock_queue import QueuePlace
 from tests.support.waiting import PATIENCE_S, wait_for
 
 KEY = "service/jobs/leader"
@@ -65,7 +66,7 @@ class FakeClockCaller(BlockingCaller):
 
 
 def try_once(caller, hold):
-    return run_blocking(hold._attempt(0)) is None
+    return run_blocking(hold._attempt(QueuePlace(caller, hold.key), 0)) is None
 
 
 def test_candidates_wait_for_lock_delay(consul):

@@ -105,6 +105,19 @@ def test_threads_take_turns_in_order_with_one_waiting_session(consul):
     assert tokens == sorted(set(tokens))
 
 
+@pytest.mark.gate
+@pytest.mark.parametrize("kind", ["lock", "semaphore"])
+def test_only_one_of_ten_queued_threads_pauses(consul, monkeypatch, kind):
+    give_way = Mock()
+    monkeypatch.setattr(contention.ContentionBackoff, "give_way", give_way)
+    with sync.Consul(consul.url) as client, ThreadPoolExecutor(10) as pool:
+        with HOLDERS[kind](client):
+            futures = [pool.submit(take_blocking_turn, client, kind) for _ in range(10)]
+            wait_for(lambda: waiter_count() == 10, "the waiters")
+        assert all(future.result(PATIENCE_S) for future in futures)
+    assert give_way.call_count == 1
+
+
 @pytest.mark.parametrize("timeout", [0, 0.02])
 async def test_queued_waiter_times_out_and_leaves_the_others_waiting(consul, timeout):
     async with HOLDERS["lock"](consul.client):
@@ -179,10 +192,11 @@ async def test_closing_a_client_ends_its_queued_waiter(consul, monkeypatch):
         await first
 
 
-async def test_next_waiter_leaves_a_gap_for_other_processes(consul, monkeypatch):
+async def test_pause_leaves_a_gap_for_other_processes(consul, monkeypatch):
     async def has_session():
         return bool(await consul.client.sessions.all())
 
+    monkeypatch.setattr(lock_queue, "TURNS_PER_PAUSE", 1)
     monkeypatch.setattr(contention, "random", Mock(uniform=Mock(return_value=10 * PATIENCE_S)))
     async with HOLDERS["lock"](consul.client):
         first, second = await start_waiters(take_turn(consul.client), take_turn(consul.client))
@@ -196,6 +210,7 @@ async def test_next_waiter_leaves_a_gap_for_other_processes(consul, monkeypatch)
 
 
 async def test_queued_waiters_pause_only_before_the_last_slot_of_a_semaphore(consul, monkeypatch):
+    monkeypatch.setattr(lock_queue, "TURNS_PER_PAUSE", 1)
     monkeypatch.setattr(contention, "random", Mock(uniform=Mock(return_value=10 * PATIENCE_S)))
     semaphores = [consul.client.semaphore("job", 4, interrupt=False) for _ in range(4)]
     async with AsyncExitStack() as stack:

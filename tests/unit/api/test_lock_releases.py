@@ -101,14 +101,15 @@ async def test_waiter_writes_scale_linearly(consul, kind):
     assert entries < waiters * {"lock": 5, "semaphore": 7}[kind]  # each writes 4 or 6, and none loses a race
 
 
-def test_contention_backoff_elapses_only_while_lock_is_free():
+def test_contention_backoff_elapses_only_while_lock_is_free(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.api.contention.random.uniform", max)
     contention = ContentionBackoff()
     assert contention.delay_s(0, is_free=True) == 0
     contention.note_lost_race(10)
     delay_s = contention.delay_s(10, is_free=True)
     assert 0 < delay_s <= DELAY_S_MAX
-    assert contention.delay_s(10 + delay_s / 2, is_free=False) == 0
-    assert contention.delay_s(100, is_free=True) == pytest.approx(delay_s / 2)
+    assert contention.delay_s(10 + delay_s / 4, is_free=False) == 0
+    assert contention.delay_s(100, is_free=True) == pytest.approx(delay_s * 3 / 4)
 
 
 @pytest.mark.parametrize("arguments", [("lock", "a"), ("semaphore", "a", 2), ("leading", "a", "me")])
