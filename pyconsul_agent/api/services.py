@@ -94,5 +94,9 @@ async def register(
     document = service_definition(name, port, address, service.id, tags, meta)
     document["Check"] = {"Status": validate_status(status), **fields, "CheckID": f"service:{service.id}"}
     await caller.perform(register_call({}, document))
+    check_fields = {key.lower(): value for key, value in document["Check"].items()}
+    if check_fields.get("ttl") and check_fields["status"]:
+        # An agent persists the updates of a TTL check, but not its initial status.
+        await caller.perform(check_update(service._check_id, check_fields["status"], "", {}))
     await service.until(*([status] if check is None else STATUSES))
     return service

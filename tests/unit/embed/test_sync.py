@@ -69,3 +69,18 @@ def test_misspelled_key_and_missing_async_raise_errors_with_hints():
         sync.Agent(datacentre="dc2").start()
     with pytest.raises(TypeError, match=r"use pyconsul_agent\.sync\.Agent"), pyconsul_agent.Agent():
         pass
+
+
+@pytest.mark.gate
+def test_instances_keep_their_status_across_restarts(tmp_path):
+    with sync.Agent(data_dir=tmp_path) as consul:
+        instances = [
+            consul.service("default"),
+            consul.service("warns", status="warning"),
+            consul.service("own-check", check={"TTL": "1h"}),
+            consul.service("expires", ttl="5s"),
+        ]
+        for _ in range(2):
+            consul.restart()
+            consul.advance("10s")
+            assert [instance.status() for instance in instances] == ["passing", "warning", "passing", "critical"]
