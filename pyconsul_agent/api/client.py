@@ -196,6 +196,7 @@ class Client(AwaitedCalls):
         ttl: Duration = 15.0,
         connect: bool = False,
         checks: Sequence[Check] = (),
+        retry: bool = False,
     ) -> Registration:
         """Register this program as a service for the duration of an `async with` block.
 
@@ -203,10 +204,12 @@ class Client(AwaitedCalls):
         combines the name, address and port, so that instances on the same agent do not replace each other. Set
         `connect` if the port accepts mutual TLS (see `tls`), so that proxies and other mesh clients can discover it.
         `checks` are additional checks for the agent to run.
+
+        If Consul is unavailable, entering the block raises an error. With `retry`, the block starts anyway, and the
+        service is registered in the background as soon as Consul responds.
         """
-        return Registration(
-            self._caller, _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect), ttl
-        )
+        definition = _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect)
+        return Registration(self._caller, definition, ttl, retry=retry)
 
     def lock(
         self,
@@ -338,14 +341,17 @@ class BlockingClient(BlockingCalls, blocking=True):
         ttl: Duration = 15.0,
         connect: bool = False,
         checks: Sequence[Check] = (),
+        retry: bool = False,
     ) -> BlockingRegistration:
         """Register this program as a service for the duration of a `with` block.
 
         Heartbeats keep the service passing, and it becomes critical if none is sent for `ttl`.
+
+        If Consul is unavailable, entering the block raises an error. With `retry`, the block starts anyway, and the
+        service is registered in the background as soon as Consul responds.
         """
-        return BlockingRegistration(
-            self._caller, _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect), ttl
-        )
+        definition = _own_service_definition(name, port, address, id, tags, meta, checks, connect=connect)
+        return BlockingRegistration(self._caller, definition, ttl, retry=retry)
 
     def lock(
         self,

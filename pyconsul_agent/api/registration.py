@@ -33,7 +33,7 @@ RENEWALS_PER_TTL = 3
 """The number of heartbeats sent per TTL."""
 REQUEST_TIMEOUT_S = 5.0
 STARTUP_TIMEOUT_S = 3.0
-"""How long a starting web application waits for its first registration."""
+"""How long entering the block waits for a first registration that can be retried later."""
 POLL_S = 1.0
 """The interval between retries while the agent is unavailable, and between checks for a new token."""
 UPDATES_MAX = 5
@@ -45,13 +45,14 @@ FORGOTTEN_AFTER = "10m"
 class _RegistrationBase:
     """The logic shared by the async and blocking registrations."""
 
-    def __init__(self, caller: Caller, definition: Mapping[str, Any], ttl: Duration) -> None:
+    def __init__(self, caller: Caller, definition: Mapping[str, Any], ttl: Duration, *, retry: bool = False) -> None:
         self.id = str(definition["ID"])
         quote_name(self.id)  # reject an ID that could not be deregistered later
         self._caller = caller
         self._definition = definition
         self._check = Check.ttl(ttl, id=f"service:{self.id}", name="alive", deregister_after=FORGOTTEN_AFTER).definition
         self._interval_s = to_seconds(ttl) / RENEWALS_PER_TTL
+        self._retries_at_start = retry
         self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
@@ -71,6 +72,7 @@ class _RegistrationBase:
         a worker that fails to start brings down its whole server.
         """
         self._workers = workers
+        self._retries_at_start = True
 
     def hand_over(self) -> None:
         """Keep the service registered if the server is only replacing this worker.
@@ -95,10 +97,10 @@ class _RegistrationBase:
         try:
             if self._workers is not None and await self._workers.join(self._caller):
                 self._status.move_to(self._workers)
-            if self._workers is None:
-                await shielded(self._caller, self._register(self._caller), IN_FLIGHT_S)
+            if self._retries_at_start:
+                await shielded(self._caller, self._register_if_possible(), IN_FLIGHT_S)
             else:
-                await shielded(self._caller, self._register_if_possible(self._workers), IN_FLIGHT_S)
+                await shielded(self._caller, self._register(self._caller), IN_FLIGHT_S)
         except APIError:  # rejected, so any service with this ID belongs to another program
             self._pid = 0
             with self._leave_workers():
@@ -112,7 +114,7 @@ class _RegistrationBase:
         if self._workers is None:  # a `WebService` cooperates with its server's signal handlers instead
             AT_SIGTERM.enter(self, self._caller, None, task)
 
-    async def _register_if_possible(self, workers: Workers) -> None:
+    async def _register_if_possible(self) -> None:
         """Try to register, leaving retries to `_keep_registered`. Raises APIError for programming or deployment errors.
 
         An agent that cannot reach a server denies every token that it has not cached. A denial is therefore fatal only
@@ -122,7 +124,8 @@ class _RegistrationBase:
             try:
                 await self._register(self._caller, STARTUP_TIMEOUT_S)
             except PermissionDenied as error:
-                if workers.is_first and await self._has_leader():
+                is_first_worker = self._workers is None or self._workers.is_first
+                if is_first_worker and await self._has_leader():
                     await self._register(self._caller, STARTUP_TIMEOUT_S)
                 else:
                     self._note_failure(error)
