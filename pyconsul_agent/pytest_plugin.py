@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import ast
 import functools
+import gc
 import inspect
 import os
+import re
 import sys
 import warnings
 from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from itertools import pairwise
-from types import MethodType
+from types import CoroutineType, MethodType
 from typing import TYPE_CHECKING, Any
 
 import pytest
@@ -46,6 +49,12 @@ VERSION_OPTION = "pyconsul_version"
 FIXTURE_NAMES = ("consul", "consul_cluster", "consul_session")
 LOG_LINES = 40
 REPORTED_REQUESTS_MAX = 20
+FAULTS_AND_WAITS = (
+    r"pyconsul_agent\.(embed\.\w+\.(\w*Agent|Cluster)\.[a-z]\w*"
+    r"|api\.services\.Service\.[a-z]\w*"
+    r"|api\.\w+\.(Election|LiveSettings|Lock)\.(acquire|wait_\w+))"
+)
+"""Matches the full names of the methods that fail a test if they are never awaited."""
 _RUNNING_IDS: set[int] = set()
 """The `id()` of each agent and cluster that the fixtures are currently running."""
 
@@ -120,7 +129,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config: pytest.Config) -> None:
-    """Register the markers and validate the plugin's options."""
+    """Register the markers and the check for a missing `await`, and validate the plugin's options."""
+    config.pluginmanager.register(_AwaitCheck(), "pyconsul-await-check")
     # Our extra installs pytest-asyncio, which warns about an option that a new project has had no reason to set.
     if config.inipath is None or not _configures_pytest(config.inipath):
         warnings.filterwarnings("ignore", 'The configuration option "asyncio_default_fixture_loop_scope" is unset')
@@ -173,19 +183,40 @@ def _default_arguments(config: pytest.Config) -> dict[str, Any]:
 
 @pytest.fixture
 def consul(request: pytest.FixtureRequest) -> Iterator[sync.Agent]:
-    """Start a fresh agent for this test. Async tests get a `pyconsul_agent.Agent`, and others a `sync.Agent`."""
+    """Start a fresh agent for this test. Async tests get a `pyconsul_agent.Agent`, and others a `sync.Agent`.
+
+    Example::
+
+        def test_discovery(consul):
+            consul.service("web", port=80)
+            assert consul.client.pick("web").port == 80
+    """
     yield from _agent(request.config, _marker_arguments(request, "consul"))
 
 
 @pytest.fixture(scope="session")
 def consul_session(pytestconfig: pytest.Config) -> Iterator[sync.Agent]:
-    """Start one agent that is shared by all tests in this process."""
+    """Start one agent that is shared by all tests in this process.
+
+    Example::
+
+        def test_a_key(consul_session):
+            consul_session.kv.put("test_a_key/color", "blue")  # later tests see this key too
+            assert consul_session.kv.get("test_a_key/color") == "blue"
+    """
     yield from _agent(pytestconfig, {})
 
 
 @pytest.fixture
 def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
-    """Start a fresh cluster for this test, with three servers by default."""
+    """Start a fresh cluster for this test, with three servers by default.
+
+    Example::
+
+        def test_a_lost_leader(consul_cluster):
+            consul_cluster.leader.kill()
+            assert consul_cluster.until_leader().kv.put("app/color", "blue")
+    """
     from pyconsul_agent.sync import Cluster
 
     if request.config.getoption(URL_OPTION):
@@ -197,7 +228,14 @@ def consul_cluster(request: pytest.FixtureRequest) -> Iterator[sync.Cluster]:
 
 @pytest.fixture
 def consul_env(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Point the CONSUL_HTTP_* environment variables at this test's agent, bypassing proxies if it is embedded."""
+    """Point the CONSUL_HTTP_* environment variables at this test's agent, bypassing proxies if it is embedded.
+
+    Example::
+
+        def test_a_default_client(consul, consul_env):
+            with sync.Consul() as client:
+                assert client.url == consul.url
+    """
     consul = _agent_for_test(request)
     if not request.config.getoption(URL_OPTION):
         for name in [name for name in os.environ if name.startswith("CONSUL_HTTP_")]:
@@ -370,6 +408,81 @@ def _is_async(function: Any) -> bool:
     """Return whether this is a coroutine function or async generator, even if Hypothesis wraps it."""
     inner_test = getattr(getattr(function, "hypothesis", None), "inner_test", function)
     return inspect.iscoroutinefunction(inner_test) or inspect.isasyncgenfunction(inner_test)
+
+
+# --- calls that were never awaited ------------------------------------------------------------------------------------
+
+
+class _AwaitCheck:
+    """Fails a test that drops a fault or wait without awaiting it, and thus has not tested what it claims."""
+
+    @pytest.hookimpl(hookwrapper=True, trylast=True)
+    def pytest_runtest_call(self, item: pytest.Item) -> Generator[None, Any, None]:
+        with _record_unawaited_calls() as messages:
+            outcome = yield
+        if outcome.excinfo is None and messages:
+            advice = "Add `await`. Under a synchronous TestClient, use `client.portal.call(method, ...)`."
+            outcome.force_exception(pytest.fail.Exception("\n".join([*messages, advice]), pytrace=False))
+
+    pytest_runtest_setup = pytest_runtest_teardown = pytest_runtest_call
+
+    def pytest_runtest_makereport(self, item: pytest.Item, call: pytest.CallInfo[None]) -> None:
+        """Keep a failed test's unawaited calls until the end of the run.
+
+        The traceback refers to the test's variables. Python would free them during a later test, which would fail too.
+        """
+        if call.excinfo is None or "pyconsul_agent.api" not in sys.modules:
+            return
+        if call.when == "setup" and call.excinfo.errisinstance(pytest.skip.Exception):
+            return  # searching the heap for every skipped test would be slow
+        for value in gc.get_objects():
+            if _is_unawaited_call(value):
+                item.config.add_cleanup(value.close)
+
+
+@contextmanager
+def _record_unawaited_calls() -> Iterator[list[str]]:
+    """Record Python's warnings about our unawaited calls, unless a filter ignores them. Pass on all other warnings.
+
+    The text of a warning does not distinguish our `Agent.stop` from a user's. Only the private `_showwarnmsg` hook
+    receives the coroutine itself. If a filter turns the warning into an error, it goes to `sys.unraisablehook` instead.
+    """
+    messages: list[str] = []
+    show_warning = vars(warnings)["_showwarnmsg"]
+    show_unraisable = sys.unraisablehook
+
+    def on_warning(warning: warnings.WarningMessage) -> None:
+        if _is_unawaited_call(warning.source):
+            messages.append(f"{warning.message} ({warning.filename}:{warning.lineno})")
+        else:
+            show_warning(warning)
+
+    def on_unraisable(unraisable: sys.UnraisableHookArgs) -> None:
+        trace = unraisable.exc_traceback  # from Python 3.14 on, `unraisable.object` is not the coroutine
+        if trace is not None and _is_unawaited_call(trace.tb_frame.f_locals.get("coro")):
+            messages.append(str(unraisable.exc_value))
+        else:
+            show_unraisable(unraisable)
+
+    vars(warnings)["_showwarnmsg"] = on_warning
+    sys.unraisablehook = on_unraisable
+    try:
+        yield messages
+    finally:
+        vars(warnings)["_showwarnmsg"] = show_warning
+        if sys.unraisablehook is on_unraisable:  # a fixture may have installed its own hook
+            sys.unraisablehook = show_unraisable
+
+
+def _is_unawaited_call(value: object) -> bool:
+    """Return whether this is a coroutine of one of our faults or waits that has not started."""
+    if type(value) is not CoroutineType:  # `isinstance` would evaluate lazy proxies, such as Django's settings
+        return False
+    frame = value.cr_frame
+    if frame is None or inspect.getcoroutinestate(value) != inspect.CORO_CREATED:
+        return False
+    module = frame.f_globals.get("__name__")
+    return re.fullmatch(FAULTS_AND_WAITS, f"{module}.{value.__qualname__}") is not None
 
 
 # --- reports ----------------------------------------------------------------------------------------------------------

@@ -4,10 +4,12 @@ import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
 
 import pytest
 
+from pyconsul_agent import pytest_plugin
 from pyconsul_agent.sync import Agent
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -34,8 +36,93 @@ def tests(tmp_path):
 @pytest.mark.heavy
 def test_documented_examples_pass(tests):
     page = (ROOT / "docs/guides/pytest.md").read_text()
-    outcome, output = tests("\n".join(re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)))
+    examples = re.findall(r"^```python\n(.*?)^```$", page, flags=re.MULTILINE | re.DOTALL)
+    # conformance/test_installation.py installs FastAPI, and runs that suite.
+    outcome, output = tests("\n".join(code for code in examples if "fastapi" not in code))
     assert outcome == {"passed": 6}, output
+
+
+@pytest.mark.heavy
+def test_examples_in_fixture_docstrings_pass(tests):
+    code = "from pyconsul_agent import sync\n"
+    for name in (*pytest_plugin.FIXTURE_NAMES, "consul_env"):
+        _, example = getattr(pytest_plugin, name).__doc__.split("Example::\n")
+        code += textwrap.dedent(example)
+    outcome, output = tests(code)
+    assert outcome == {"passed": 4}, output
+
+
+UNAWAITED = """
+import gc, pydantic, pytest
+
+class Agent:
+    async def stop(self): ...
+
+class Settings(pydantic.BaseModel):
+    color: str = "white"
+
+@pytest.fixture
+async def outage(consul):
+    consul.hang()
+
+async def test_wrong_fault(consul):
+    consul.kill()
+
+async def test_wrong_fixture(outage):
+    pass
+
+async def test_wrong_variable(consul):
+    web = await consul.service("web")
+    result = web.until("critical")
+
+def test_wrong_waits(consul):
+    client = consul.awaited.client
+    client.live_settings(Settings, "web").wait_until(bool)
+    client.lock("job").wait_lost()
+    client.election("job", "me").wait_elected()
+
+@pytest.mark.consul_cluster(servers=1)
+async def test_wrong_cluster(consul_cluster):
+    consul_cluster.until_leader()
+    consul_cluster.leader.stop()
+
+async def test_wrong_anyway(consul):
+    web = consul.service("web")
+    web.status()
+
+def test_after_a_failure():
+    gc.collect()
+
+def test_own_class_of_the_same_name():
+    Agent().stop()
+
+@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+async def test_turned_off(consul):
+    consul.kill()
+"""
+
+
+@pytest.mark.parametrize(
+    "options",
+    [pytest.param([], marks=pytest.mark.gate), pytest.param(["-Werror::RuntimeWarning"], marks=pytest.mark.heavy)],
+    ids=["default", "warnings are errors"],
+)
+def test_unawaited_fault_or_wait_fails_only_its_own_test(tests, options):
+    outcome, output = tests(UNAWAITED, "--asyncio-mode=auto", "-rp", *options)
+    assert outcome == {"failed": 5, "error": 1, "passed": 3, "warning": 1}, output
+    assert "PASSED test_it.py::test_wrong" not in output
+    failures, warnings = output.split("warnings summary")
+    assert set(re.findall(r"coroutine '(.*?)' was never awaited", failures)) == {
+        "Agent.hang",
+        "Agent.kill",
+        "Cluster.until_leader",
+        "ClusterAgent.stop",
+        "Election.wait_elected",
+        "LiveSettings.wait_until",
+        "Lock.wait_lost",
+        "Service.until",
+    }
+    assert "coroutine 'Agent.stop' was never awaited" in warnings
 
 
 FORMS = """
