@@ -122,7 +122,7 @@ def project(folder: Path, python: Path, clone: Path, applications: Sequence[str]
     (folder / "pytest.ini").write_text(SETTINGS)
     (folder / "test_programs.py").write_text(RUNNER)
     examples = read_examples(clone / "docs/guides/pytest.md")
-    without_extras = [code for code in examples if "pydantic" not in code]
+    without_extras = [code for code in examples if "fastapi" not in code]
     (folder / "test_pytest_page.py").write_text("\n".join(without_extras))
     for name in applications:
         shutil.copytree(clone / "examples" / name, folder / name)

@@ -104,6 +104,7 @@ class Site:
             "PYTHONPATH": str(ROOT),
             "HOME": str(home),
             "TMPDIR": str(home),
+            "SETTINGS_COPY": str(home / "settings.json"),
             "CONSUL_HTTP_ADDR": f"{self.agent.ip}:8500",
             "CONSUL_HTTP_TOKEN_FILE": str(self._directory / "app.token"),
             **variables,

@@ -2,10 +2,12 @@
 
 PORT=8001 gunicorn --preload --workers 2 --bind 127.0.0.1:8001 'store:stock()'
 PORT=8000 gunicorn --preload --workers 2 --bind 127.0.0.1:8000 'store:shop()'
+
+In production, set SETTINGS_COPY to a file such as /var/lib/store/settings.json, so that a worker can start while Consul
+is down. Leave it unset in tests, where it would carry one test's settings into the next.
 """
 
 import os
-from pathlib import Path
 
 import requests
 from flask import Flask
@@ -23,13 +25,14 @@ class Settings(BaseSettings, env_prefix="STORE_"):
 
 
 def started(name):
-    """Return the client, the live settings and the application. A worker can start while Consul is down."""
+    """Return the client, the live settings and the application."""
     host, port = os.environ.get("HOST", "127.0.0.1"), int(os.environ["PORT"])
     service = WebService(name, address=host, port=port, ttl=os.environ.get("CHECK_TTL", "15s"))
     application = service.wsgi(Flask(name))
-    local_copy = Path.home() / ".cache" / "store" / "settings.json"
     consul = service.sync_consul
-    return consul, consul.live_settings(Settings, "store/settings", local_copy=local_copy), application
+    live = consul.live_settings(Settings, "store/settings", local_copy=os.environ.get("SETTINGS_COPY"))
+    application.extensions.update(service=service, settings=live)
+    return consul, live, application
 
 
 def stock():

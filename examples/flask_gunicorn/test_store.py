@@ -37,7 +37,8 @@ def serve(client, tmp_path):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             port, descriptor = listener.getsockname()[1], listener.fileno()
             words = [sys.executable, "-m", "gunicorn", "--workers=2", f"--bind=fd://{descriptor}", *options]
-            environment = {**os.environ, "PORT": str(port), "HOME": str(tmp_path)}
+            environment = {**os.environ, "PORT": str(port), "SETTINGS_COPY": str(tmp_path / "settings.json")}
+            environment["HOME"] = str(tmp_path)  # gunicorn creates its control socket there
             server = subprocess.Popen(
                 [*words, f"store:{name}()"], cwd=Path(__file__).parent, env=environment, pass_fds=[descriptor]
             )

@@ -8,9 +8,7 @@ import os
 import socket
 import subprocess
 import sys
-from contextlib import closing
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import pytest
@@ -44,7 +42,8 @@ async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, t
     with socket.create_server((consul.http.host, 0)) as free:
         host, port = free.getsockname()
     words = [sys.executable, "-m", *command.format(host=host, port=port).split()]
-    environment = {**os.environ, "HOST": host, "PORT": str(port), "HOME": str(tmp_path)}
+    environment = {**os.environ, "HOST": host, "PORT": str(port), "SETTINGS_COPY": str(tmp_path / "settings.json")}
+    environment["HOME"] = str(tmp_path)  # gunicorn creates its control socket there
     server = subprocess.Popen(words, cwd=Path(__file__).parent, env=environment)
     try:
         async with Consul() as client:
@@ -53,23 +52,3 @@ async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, t
         server.terminate()
         server.wait(PATIENCE_S)
     assert (await consul.send("GET", "/v1/agent/services")).json() == {}
-
-
-def test_djangos_test_client_needs_no_server(consul, consul_env, monkeypatch, tmp_path):
-    import django.test
-
-    monkeypatch.setenv("HOME", str(tmp_path))
-    monkeypatch.syspath_prepend(Path(__file__).parent)
-    from with_django import service
-
-    def get():
-        response: Any = django.test.Client().get("/")
-        return response.json()
-
-    django.setup()
-    consul.kv.put("web/color", "blue")
-    with closing(service):
-        assert get() == {"color": "blue"}
-        with service.running():
-            assert get() == {"color": "blue"}
-            assert list(service.sync_consul.agent.services()) == ["web-8000"]

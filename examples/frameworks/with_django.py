@@ -6,12 +6,13 @@ Run `gunicorn 'with_django:wsgi()'` or `uvicorn --factory with_django:asgi`.
 import functools
 import os
 
+import requests
 from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.http import JsonResponse
 from django.urls import path
-from web_settings import LOCAL_COPY, Settings
+from web_settings import LOCAL_COPY, PRICING_URL, Settings
 
 from pyconsul_agent import WebService
 
@@ -19,23 +20,39 @@ settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "testserve
 service = WebService("web", port=int(os.environ.get("PORT", "8000")))
 
 
-@functools.cache
+@functools.lru_cache(maxsize=1)
+def follow_settings(consul):
+    return consul.live_settings(Settings, "web", local_copy=LOCAL_COPY)
+
+
 def live_settings():
-    """Load the settings on first use, so that a test can import this module before setting Consul's address."""
-    return service.sync_consul.live_settings(Settings, "web", local_copy=LOCAL_COPY)
+    """Return the settings, which are loaded once per client. Each test's agent has its own client."""
+    return follow_settings(service.sync_consul)
 
 
 def color(request):
     return JsonResponse({"color": live_settings().value.color})
 
 
-urlpatterns = [path("", color)]
+def price(request):
+    with requests.Session() as session:
+        session.mount("http://", service.sync_consul.requests_adapter())
+        try:
+            response = session.get(PRICING_URL, timeout=5)
+            response.raise_for_status()
+        except requests.RequestException:
+            return JsonResponse({"detail": "pricing is unavailable"}, status=503)
+    return JsonResponse(response.json())
+
+
+urlpatterns = [path("", color), path("price", price)]
 
 
 def wsgi():
     """Return the WSGI application. In a real project, assign it to `application` in wsgi.py."""
+    application = service.wsgi(get_wsgi_application())
     live_settings()
-    return service.wsgi(get_wsgi_application())
+    return application
 
 
 def asgi():

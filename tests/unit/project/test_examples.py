@@ -56,7 +56,12 @@ def test_shop_example_detects_stock_failure():
 
 @pytest.mark.process
 def test_gunicorn_flask_restart_drops_no_requests():
-    assert re.search(r"\b4 passed in", pytest_in("flask_gunicorn"))
+    assert re.search(r"\b8 passed in", pytest_in("flask_gunicorn"))
+
+
+def test_pytest_guide_shows_the_fastapi_suite():
+    suite = (EXAMPLES / "frameworks" / "test_with_fastapi.py").read_text()
+    assert f"```python\n{suite}```" in (ROOT / "docs" / "guides" / "pytest.md").read_text()
 
 
 def test_example_unit_starts_agent():

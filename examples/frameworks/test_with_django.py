@@ -1,0 +1,45 @@
+import django
+import pytest
+from django.test import Client
+from with_django import live_settings, service
+
+django.setup()
+
+
+@pytest.fixture
+def client(consul_env):
+    with service.running(), live_settings():
+        yield Client()
+
+
+def test_the_default_color(client):
+    assert client.get("/").json() == {"color": "white"}
+
+
+def test_a_changed_color(client, consul):
+    consul.kv.put("web/color", "blue")
+    live_settings().wait_until(lambda value: value.color == "blue")
+    assert client.get("/").json() == {"color": "blue"}
+
+
+def test_pricing_fails(client, pricing):
+    assert client.get("/price").json() == {"price": 12}
+    pricing.set_status("critical")
+    assert client.get("/price").status_code == 503
+
+
+def test_an_outage_of_consul(client, consul, pricing):
+    assert client.get("/price").json() == {"price": 12}
+    consul.kill()
+    assert client.get("/price").json() == {"price": 12}
+    assert client.get("/").json() == {"color": "white"}
+
+
+def test_the_service_is_registered(client, consul):
+    assert list(consul.client.agent.services()) == ["web-8000"]
+
+
+@pytest.mark.parametrize("color", ["red", "green"])
+def test_a_view_needs_no_running_service(consul, consul_env, color):
+    consul.kv.put("web/color", color)
+    assert Client().get("/").json() == {"color": color}
