@@ -43,6 +43,12 @@ class Consul(BlockingClient):
 
     The URL defaults to $CONSUL_HTTP_ADDR, as in Consul's own tools. Given several URLs, the client fails over between
     those agents. It does not connect until the first call.
+
+    Example::
+
+        with sync.Consul() as consul:
+            consul.kv.put("app/color", "blue")
+            assert consul.kv.get("app/color") == "blue"
     """
 
     def __init__(

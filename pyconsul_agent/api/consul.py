@@ -38,6 +38,12 @@ class Consul(Client):
 
     The URL defaults to $CONSUL_HTTP_ADDR, as in Consul's own tools. Given several URLs, the client fails over between
     those agents. It does not connect until the first call.
+
+    Example::
+
+        async with Consul() as consul:
+            await consul.kv.put("app/color", "blue")
+            assert await consul.kv.get("app/color") == "blue"
     """
 
     def __init__(

@@ -55,6 +55,12 @@ class WebService(Generic[C, R]):
     so a test can import the application first and set the Consul address later. If Consul is unavailable at startup,
     the application starts anyway and is registered later. Under WSGI, the type is `WebService[sync.Consul,
     sync.Registration]`.
+
+    Example::
+
+        service = WebService("web", port=8000)
+        async with service.lifespan():  # a web framework does this for you
+            assert "web-8000" in await service.consul.agent.services()
     """
 
     def __init__(

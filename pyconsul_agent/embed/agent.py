@@ -33,10 +33,17 @@ T = TypeVar("T")
 
 
 class Agent(AgentProperties):
-    """A Consul agent that runs inside this process. Use as `async with Agent() as consul`.
+    """A Consul agent that runs inside this process.
 
     By default, the agent forms a single-server cluster. It runs in its own thread, so it keeps working even if your
     program blocks or closes its event loop.
+
+    Example::
+
+        async with Agent() as consul:
+            web = await consul.service("web", port=80, ttl="30s")
+            await consul.advance("31s")
+            assert await web.status() == "critical"
     """
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:

@@ -75,9 +75,16 @@ class Service(_BlockingWrapper[services.Service]):
 
 
 class Agent(_BlockingWrapper[agent.Agent]):
-    """A Consul agent that runs inside this process. Use as `with Agent() as consul`.
+    """A Consul agent that runs inside this process.
 
     This is the synchronous version of `pyconsul_agent.Agent`.
+
+    Example::
+
+        with sync.Agent() as consul:
+            web = consul.service("web", port=80, ttl="30s")
+            consul.advance("31s")
+            assert web.status() == "critical"
     """
 
     def __init__(self, *, seed: int | None = None, **config: Any) -> None:
@@ -173,9 +180,16 @@ class Agent(_BlockingWrapper[agent.Agent]):
 
 
 class Cluster(_BlockingWrapper[cluster.Cluster]):
-    """A cluster of agents that run inside this process. Use as `with Cluster(servers=3) as cluster`.
+    """A cluster of agents that run inside this process.
 
     This is the synchronous version of `pyconsul_agent.Cluster`.
+
+    Example::
+
+        with sync.Cluster(servers=3) as cluster:
+            old_leader = cluster.leader
+            old_leader.kill()
+            assert cluster.until_leader() is not old_leader
     """
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:

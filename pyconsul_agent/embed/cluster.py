@@ -61,7 +61,12 @@ class ClusterAgent(Agent):
 class Cluster:
     """A cluster of agents that run inside this process.
 
-    Use as `async with Cluster(servers=3, clients=1) as cluster`.
+    Example::
+
+        async with Cluster(servers=3) as cluster:
+            old_leader = cluster.leader
+            await old_leader.kill()
+            assert await cluster.until_leader() is not old_leader
     """
 
     def __init__(self, servers: int = 3, clients: int = 0, *, seed: int | None = None, **config: Any) -> None:
