@@ -302,7 +302,7 @@ MUTANTS = (
     Mutant("journal_shows_hidden_nodes", "server/history/selection.py", "rights.node_read(node) and ", "", "journal"),
     Mutant("journal_believes_a_position_of_another_history", "server/endpoints/history.py", "if request.follows and request.history and not", "if False and not", "I17"),
     Mutant("position_outlasts_its_term", "server/history/metadata.py", "return self.all[position : position + 1] == [term] and all(", "return all(", "I17"),
-    Mutant("new_cluster_reuses_the_indexes_of_its_backup", "server/history/lifecycle.py", "INDEXES_PER_MS = 100", "INDEXES_PER_MS = 0", "I17"),
+    Mutant("new_cluster_reuses_the_indexes_of_its_backup", "server/history/index_gap.py", "GAP_MAX = 100_000_000", "GAP_MAX = 0", "I17"),
     Mutant("journal_appends_behind_a_removed_file", "server/history/folder.py", "        raise SegmentLost(segment)", "        return", "journal"),
     Mutant("journal_does_not_forget", "server/history/recorder.py", "        if key_to_forget:\n", "        if False:\n", "I17"),
     Mutant("forgotten_values_stay_in_files", "server/history/segments.py", "await self._folder.erase(segment, forgotten_keys)", "pass", "journal"),

@@ -16,6 +16,7 @@ from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.history.folder import JournalFiles, MemoryStorage, run_inline
+from pyconsul_agent.server.history.index_gap import index_after_gap
 from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.metadata import parse_history_id
 from pyconsul_agent.server.history.recorder import JournalRecorder
@@ -27,8 +28,6 @@ FOLDER = "raft/history"
 
 The journal refers to raft indexes, so it must be moved and deleted together with the raft log.
 """
-INDEXES_PER_MS = 100
-"""An upper bound on the rate at which any cluster commits."""
 FETCH_ATTEMPTS_MAX = 12
 FETCH_PAUSE_S = 0.2
 FETCH_PAUSE_S_MAX = 30.0
@@ -134,7 +133,7 @@ class JournalLifecycle:
 
         compat: Consul continues after the snapshot's index. But if the snapshot comes from another log, that log may
         have advanced further, and a reader's index from there would look like a valid index of the new log. So skip
-        every index that the other log can have reached since the snapshot was taken.
+        the indexes that the other log is likely to have reached since the snapshot was taken.
         """
         taken_ms = saved_meta.id.rpartition("-")[2]
         if self.journal is None or not (taken_ms.isascii() and taken_ms.isdigit() and len(taken_ms) < 19):
@@ -144,9 +143,8 @@ class JournalLifecycle:
             saved_meta.index, saved_meta.term, taken_ns
         ):
             return saved_meta.index
-        return saved_meta.index + INDEXES_PER_MS * max(
-            self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms), 0
-        )
+        age_ms = self._env.clock.wall_ns() // NANOSECONDS_PER_MS - int(taken_ms)
+        return index_after_gap(saved_meta.index, age_ms)
 
     def _caught_up_index(self) -> int | None:
         """Return where the cluster's log ended when this server caught up, or None if it has not yet."""

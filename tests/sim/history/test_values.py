@@ -7,6 +7,7 @@ import json
 import pytest
 
 from pyconsul_agent.server.history import rollback
+from pyconsul_agent.server.history.index_gap import index_after_gap
 from pyconsul_agent.server.history.pages import Reader
 from pyconsul_agent.sim.disk import SimFiles
 from tests.support.acl_cluster import rule, simulate
@@ -357,3 +358,33 @@ def test_restore_skips_indexes_only_for_snapshot_from_other_log():
         assert await present(api) > 10 * 100_000
 
     simulate(scenario)
+
+
+def test_restore_of_old_backup_keeps_indexes_small_and_is_noticed():
+    async def scenario(site):
+        api = await site.server()
+        backup = (await api.ask("GET /v1/snapshot")).body
+        await api.ok("PUT /v1/kv/lost", "x")
+        index = await present(api)
+        await api.node.stop()
+        api.node.host.disk.wipe()
+        await asyncio.sleep(24 * 3600)
+        api.node.start()
+        await asyncio.sleep(20)
+        await api.ok("PUT /v1/snapshot", backup)
+        assert 90_000_000 < await present(api) < 100_000_000
+        await assert_gone(api, index)
+        await api.ok("PUT /v1/kv/lost", "y")
+        assert (await api.ask(f"GET /v1/kv/lost?raw&index={index}", timeout_s=1)).body == b"y"
+
+    simulate(scenario)
+
+
+def test_gaps_of_successive_restores_stay_far_below_32_bits():
+    year_ms = 365 * 24 * 3600 * 1000
+    index = 1
+    for _ in range(50):
+        index = index_after_gap(index, year_ms)
+    assert 10**9 < index < 1.1 * 10**9
+    assert index_after_gap(2**31, year_ms) > 2**31 + 99_000_000
+    assert index_after_gap(7, -year_ms) == 7

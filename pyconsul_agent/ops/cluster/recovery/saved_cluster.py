@@ -17,7 +17,7 @@ from pyconsul_agent.ops.cluster.recovery import rules, sealed_ca
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.storage import RaftStorage
-from pyconsul_agent.server.history.lifecycle import INDEXES_PER_MS
+from pyconsul_agent.server.history.index_gap import index_after_gap
 from pyconsul_agent.server.metadata_tables import MACHINES, TRUST
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID
@@ -136,10 +136,9 @@ class SavedCluster(Archive):
     async def write_to_storage(self, storage: RaftStorage, server: Server, now_ms: int) -> None:
         """Write the state into an empty `storage`, with `server` as the only voter. May also raise StorageError.
 
-        The log continues after any index that the lost cluster can have reached, because watchers may still hold such
-        an index.
+        The log skips the indexes that the lost cluster is likely to have reached, because watchers may still hold one.
         """
-        index = self.meta.index + INDEXES_PER_MS * max(now_ms - (self.saved_ms or now_ms), 0)
+        index = index_after_gap(self.meta.index, now_ms - (self.saved_ms or now_ms))
         meta = SnapshotMeta(
             index=index, term=self.meta.term, configuration=Configuration(servers=(server,)), configuration_index=1
         )
