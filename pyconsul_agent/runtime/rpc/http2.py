@@ -39,6 +39,8 @@ FRAME_BYTES_MAX = 16384
 HEADER_BYTES_MAX = 16 * 1024
 STREAMS_MAX = 4096
 """The maximum number of streams that the peer may have open on one connection."""
+CLOSED_STREAMS_MAX = STREAMS_MAX
+"""How many closed streams are remembered, so that late frames are tolerated even if all streams are reset at once."""
 FRAMES_BURST = 4096.0
 FRAMES_PER_S = 200.0
 FRAMES_PER_MESSAGE = 4.0
@@ -49,6 +51,12 @@ SEND_TIMEOUT_S = 60.0
 PING_AFTER_IDLE_S = 60.0
 PING_TIMEOUT_S = 20.0
 PING_DATA = b"consulpy"
+
+
+class _BoundedH2Connection(H2Connection):
+    """Remembers fewer closed streams than h2's 65,536, which take 7.5 MiB for each connection."""
+
+    MAX_CLOSED_STREAMS = CLOSED_STREAMS_MAX
 
 
 class HTTP2Connection:
@@ -67,7 +75,7 @@ class HTTP2Connection:
         self._writer = writer
         self._clock = clock
         self._on_event = on_event
-        self.h2 = H2Connection(H2Configuration(client_side=is_client, header_encoding=None))
+        self.h2 = _BoundedH2Connection(H2Configuration(client_side=is_client, header_encoding=None))
         limits = {
             SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             SettingCodes.MAX_CONCURRENT_STREAMS: 0 if is_client else STREAMS_MAX,
