@@ -10,7 +10,7 @@
 # A stopped server stays a voter, so that any two volumes bring the cluster back.
 # Without min_quorum, the other two would remove it within seconds.
 x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
-x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro"
+x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro,z"
 x-agent: &agent
   image: pyconsul
   pull_policy: never
@@ -68,7 +68,7 @@ services:
       - secure-server1:/data
       - founder:/secret:ro
       - *server-config
-      - ${CLUSTER_DIR:-./cluster}/backups/server1:/data/backups
+      - ${CLUSTER_DIR:-./cluster}/backups/server1:/data/backups:z
   server2:
     <<: *server
     hostname: server2
@@ -77,7 +77,7 @@ services:
       - secure-server2:/data
       - servers:/secret:ro
       - *server-config
-      - ${CLUSTER_DIR:-./cluster}/backups/server2:/data/backups
+      - ${CLUSTER_DIR:-./cluster}/backups/server2:/data/backups:z
   server3:
     <<: *server
     hostname: server3
@@ -86,7 +86,7 @@ services:
       - secure-server3:/data
       - servers:/secret:ro
       - *server-config
-      - ${CLUSTER_DIR:-./cluster}/backups/server3:/data/backups
+      - ${CLUSTER_DIR:-./cluster}/backups/server3:/data/backups:z
   client1:
     <<: *agent
     hostname: client1
@@ -99,7 +99,7 @@ services:
     volumes:
       - secure-client1:/data
       - clients:/secret:ro
-      - ${CLUSTER_DIR:-./cluster}/config/clients:/config.d:ro
+      - ${CLUSTER_DIR:-./cluster}/config/clients:/config.d:ro,z
 volumes:
   founder:
   servers:

@@ -6,7 +6,7 @@
 # A stopped server stays a voter, so that any two volumes bring the cluster back.
 # Without min_quorum, the other two would remove it within seconds.
 x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
-x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro"
+x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro,z"
 x-agent: &agent
   image: pyconsul
   restart: unless-stopped
@@ -46,7 +46,7 @@ services:
       - "${PUBLISH_ON:-127.0.0.1}:8500:8500"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/udp"
       - "${PUBLISH_ON:-127.0.0.1}:8600:53/tcp"
-    volumes: ["client1:/data", "${CLUSTER_DIR:-./cluster}/config/clients:/config.d:ro"]
+    volumes: ["client1:/data", "${CLUSTER_DIR:-./cluster}/config/clients:/config.d:ro,z"]
 volumes:
   server1:
   server2:
