@@ -21,6 +21,7 @@ RUN /opt/build/bin/pip wheel --no-index --no-deps --no-build-isolation --wheel-d
 
 FROM ${BASE_IMAGE} AS runtime
 # The official image has the user `consul` with these IDs, and these tools. BusyBox provides nc, nslookup, ping and ps.
+# It also provides `sh`, as in that image. The diversion keeps an upgrade of dash from taking the name back.
 # Debian 13 no longer includes adduser, which images that are built on this one may call.
 RUN groupadd --system --gid 850 pyconsul \
  && useradd --system --home-dir /data --no-create-home --uid 850 --gid 850 pyconsul \
@@ -34,6 +35,8 @@ RUN groupadd --system --gid 850 pyconsul \
  && mkdir /opt/busybox \
  && busybox --install -s /opt/busybox \
  && rm /opt/busybox/nc \
+ && dpkg-divert --local --no-rename --add /usr/bin/sh \
+ && ln -sf "$(command -v busybox)" /bin/sh \
  && ln -s /usr/sbin/gosu /sbin/su-exec
 COPY --from=build /opt/pyconsul /opt/pyconsul
 COPY docker /tmp/docker

@@ -58,6 +58,8 @@ def test_default_start_runs_dev_agent_like_official_image(start_container):
         nc -z localhost 8500
         nc -zv 127.0.0.1 8600 -w 1 2>/dev/null
         if nc -z localhost 1; then exit 1; fi
+        nc -zu 127.0.0.1 8600
+        if nc -zu 127.0.0.1 1; then exit 1; fi
         id consul
     """
     lines = docker("exec", container, "sh", "-ec", script).splitlines()
@@ -105,6 +107,63 @@ def test_script_starts_with_a_warning_if_the_config_directory_is_read_only(start
 def test_id_variables_choose_the_user_and_the_owner(start_container):
     container = start_container(("-e", "CONSUL_UID=1234", "-e", "CONSUL_GID=99"), ("agent", "-bind=127.0.0.1"))
     assert docker("exec", container, "stat", "-c", "%u:%g", "/consul/data/node-id").strip() == "1234:99"
+
+
+def test_shell_has_the_syntax_of_the_official_image(official):
+    script = """
+        function greet { echo hello; }
+        trap : SIGTERM
+        source /dev/null
+        if false &>/dev/null; then exit 1; fi
+        [ a == a ] && greet
+    """
+    assert docker("run", "--rm", "--network=none", official, "sh", "-ec", script) == "hello"
+
+
+AGENT = "consul agent -bind=127.0.0.1 -data-dir=/consul/data"
+FORWARDING = f'{AGENT} & pid=$!; for name in HUP USR2 TERM; do trap "kill -$name $pid" $name; done; '
+SCRIPTS = {
+    "alone": AGENT,
+    "background": f"{AGENT} & wait",
+    "pipeline": f"{AGENT} | cat",
+    "trap-then-exit": FORWARDING + "wait; wait",
+    "trap-then-wait": FORWARDING + "while kill -0 $pid; do wait $pid; done",
+    "postponed-trap": f"trap 'echo bye' TERM; {AGENT}; echo ended",
+    "other-user": "exec docker-entrypoint.sh agent -bind=127.0.0.1",
+}
+
+
+@pytest.mark.parametrize("stop_signal", ["TERM", "USR2"])
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_agent_under_a_script_reloads_and_finishes_stopping(script, stop_signal, start_container):
+    container = start_container(("--cap-drop=KILL",), ("sh", "-c", SCRIPTS[script]))
+    docker("kill", "--signal=HUP", container)
+    wait_for(lambda: "hangup" in docker("logs", container), "the agent reloads")
+    docker("kill", f"--signal={stop_signal}", container)
+    docker("wait", container)
+    log = docker("logs", container).lower()
+    assert log.count("hangup") == 1
+    assert "shutdown complete" in log
+    assert ("graceful exit completed" in log) == (stop_signal == "TERM")
+
+
+def test_trap_can_use_the_agent_before_it_stops(start_container):
+    script = f"trap 'sleep 2; consul members' TERM; {AGENT} -node=n1 & wait"
+    container = start_container((), ("sh", "-c", script))
+    docker("stop", "--time=60", container)
+    assert re.search(r"n1 +127.0.0.1:8301 +alive.*Graceful exit completed", docker("logs", container), re.DOTALL)
+
+
+def test_orphans_of_a_script_are_reaped(official):
+    script = "(sleep 0.1 &); exec python3 -c 'import os, time; time.sleep(1); os.system(\"ps -o stat\")'"
+    assert "Z" not in docker("run", "--rm", "--network=none", official, "sh", "-c", script)
+
+
+@pytest.mark.parametrize("line", ["version", "validate /consul/config"])
+def test_one_off_command_leaves_no_environment_config(line, official, tmp_path):
+    variable = 'CONSUL_LOCAL_CONFIG={"data_dir": "/consul/data", "bind_addr": "127.0.0.1"}'
+    docker("run", "--rm", "--network=none", "-e", variable, "-v", f"{tmp_path}:/consul/config", official, *line.split())
+    assert list(tmp_path.iterdir()) == []
 
 
 @pytest.mark.long

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
 
@@ -13,9 +13,12 @@ def has_flag(arguments: Sequence[str], name: str) -> bool:
 
 def flag_values(arguments: Sequence[str], name: str) -> list[str]:
     """Return all values given for a flag, in order."""
-    values = []
+    return [value for flag, value in flags_with_values(arguments) if flag == name]
+
+
+def flags_with_values(arguments: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each flag's name, and the value that it has if it takes one."""
     for argument, next_argument in pairwise([*arguments, ""]):
         flag, equals_sign, value = argument.partition("=")
-        if flag.startswith("-") and flag.lstrip("-") == name:
-            values.append(value if equals_sign else next_argument)
-    return values
+        if flag.startswith("-"):
+            yield flag.lstrip("-"), value if equals_sign else next_argument

@@ -35,6 +35,9 @@ class Host:
         self.uid = os.geteuid()
         self.groups = {os.getegid(), *os.getgroups()}
         self.is_init = os.getpid() == 1
+        # The container's command is PID 1, or the child of the init process that `docker run --init` adds.
+        self.is_main_process = self.is_init or (os.getppid() == 1 and os.getpgrp() == os.getpid())
+        self.working_dir = os.getcwd()
         self.capabilities = _capabilities()
 
     def user(self, name: str) -> tuple[int, int]:
@@ -92,6 +95,12 @@ class Host:
 
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
+
+    def is_read_only(self, path: str) -> bool:
+        try:
+            return bool(os.statvfs(path).f_flag & os.ST_RDONLY)
+        except PermissionError:
+            return True
 
     def is_program(self, name: str) -> bool:
         return shutil.which(name) is not None

@@ -26,6 +26,11 @@ def is_copy(path: str) -> bool:
     return os.path.islink(path) and os.readlink(path) == HIDDEN_FILE
 
 
+def has_copy(directory: str) -> bool:
+    """Return whether a directory has the files of `write_copy`."""
+    return os.path.exists(os.path.join(directory, HIDDEN_FILE))
+
+
 def write_copy(directory: str, text: str) -> None:
     """Add the configuration to a directory, in place of an earlier copy. Raises OSError."""
     remove_copy(directory)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import sys
 from collections.abc import Collection, Sequence
 
 from pyconsul_agent.cli.container.host import DAC_OVERRIDE, Host, mode_permits
-from pyconsul_agent.cli.container.local_config import remove_copy, write_copy
+from pyconsul_agent.cli.container.local_config import has_copy, remove_copy, write_copy
 from pyconsul_agent.cli.container.plan import StartPlan, User, make_plan, official_config_dir
 from pyconsul_agent.cli.container.run_line import docker_run_line
 from pyconsul_agent.cli.failures import Failure
@@ -26,6 +27,9 @@ def main(arguments: Sequence[str]) -> int:
         if plan.warnings:
             _report("; ".join(plan.warnings))
         with add_path_to_errors(plan.command[0]):
+            # An earlier copy stays, because an agent in another container may read it again.
+            if plan.removes_copy and not has_copy(official_config_dir(host)):
+                return _run_and_remove_copy(plan, host)
             _prepare(plan, host)
             os.execvp(plan.command[0], list(plan.command))  # noqa: S606 -- the container's own command
     except Failure as failure:
@@ -33,6 +37,20 @@ def main(arguments: Sequence[str]) -> int:
     except OSError as error:
         _report(f"{error.filename}: {error.strerror}")
     return 1
+
+
+def _run_and_remove_copy(plan: StartPlan, host: Host) -> int:
+    """Run a command without leaving CONSUL_LOCAL_CONFIG, which may have secrets, in a mounted directory."""
+    import subprocess
+
+    try:
+        _prepare(plan, host)
+        with subprocess.Popen(plan.command) as child:  # noqa: S603 -- the container's own command
+            for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
+                signal.signal(number, lambda caught, _: child.send_signal(caught))
+            return child.wait()
+    finally:
+        _remove_local_config_copy(host)
 
 
 def _report(message: str) -> None:
@@ -43,7 +61,7 @@ def _prepare(plan: StartPlan, host: Host) -> None:
     """Set up the directories and the configuration from the environment. Raises Failure, OSError."""
     if plan.copies_local_config:
         _copy_local_config(host)
-    elif plan.local_config_path is not None:
+    elif plan.local_config_path is not None:  # the agent gets the variable by a flag
         _remove_local_config_copy(host)
     if plan.user is not None:
         for directory in plan.owned_dirs:
@@ -54,7 +72,8 @@ def _prepare(plan: StartPlan, host: Host) -> None:
             overrides_modes = plan.user is None and bool(host.capabilities & DAC_OVERRIDE)
             require_writable(plan.data_dir, user.uid, user.groups, overrides_modes=overrides_modes)
         os.environ["HOME"] = plan.data_dir
-        os.chdir(plan.data_dir)
+    if plan.working_dir is not None:
+        os.chdir(plan.working_dir)
     if plan.local_config_path is not None:
         write_local_config(plan.local_config_path, host.environ["CONSUL_LOCAL_CONFIG"], plan.user)
 
@@ -72,7 +91,7 @@ def _copy_local_config(host: Host) -> None:
 
 
 def _remove_local_config_copy(host: Host) -> None:
-    """Remove the copy that was made for a script, because the agent gets the variable by a flag."""
+    """Remove the copy of CONSUL_LOCAL_CONFIG, or warn."""
     directory = official_config_dir(host)
     try:
         remove_copy(directory)

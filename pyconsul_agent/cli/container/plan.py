@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Sequence
 
-from pyconsul_agent import patterns
 from pyconsul_agent.cli.container.arguments import flag_values, has_flag
 from pyconsul_agent.cli.container.hints import other_image_warning, unused_data_warning
 from pyconsul_agent.cli.container.host import NET_BIND_SERVICE, SETGID, SETUID, Host
 from pyconsul_agent.cli.container.local_config import extension_for
+from pyconsul_agent.cli.container.working_dir import choose_working_dir, named_config_texts
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.record import Record, replace
 
@@ -21,9 +21,6 @@ ADDRESS_VARIABLES = {"CONSUL_BIND": "-bind", "CONSUL_CLIENT": "-client"}
 """The variables that hold a whole flag. Each takes precedence over the variable with the suffix `_INTERFACE`."""
 PUBLIC_RECURSOR = "8.8.8.8"
 """The DNS server that progrium/consul used for names outside its domain."""
-_ONLY_STARTS_AGENT = patterns.pattern(
-    r"(?:[\w/]*/)?(?:consul|pyconsul|docker-entrypoint\.sh) +agent\b(?:[^;&|\n]|\\\n)*"
-)
 
 
 class User(Record):
@@ -39,6 +36,8 @@ class StartPlan(Record):
 
     command: Sequence[str]
     data_dir: str | None = None
+    working_dir: str | None = None
+    """None if the command runs in the container's working directory."""
     user: User | None = None
     """None if the command runs as the container's user."""
     owned_dirs: Sequence[str] = ()
@@ -47,6 +46,8 @@ class StartPlan(Record):
     """Where to write CONSUL_LOCAL_CONFIG for the agent that `command` starts."""
     copies_local_config: bool = False
     """Whether to put CONSUL_LOCAL_CONFIG into the configuration directory, where any other command expects it."""
+    removes_copy: bool = False
+    """Whether to remove that copy when the command has ended."""
     warnings: Sequence[str] = ()
 
     @property
@@ -91,18 +92,8 @@ def make_plan(arguments: Sequence[str], host: Host) -> StartPlan:
         return _plan_other_command(rest, host)
     if not host.is_program(first):
         raise Failure(f"{first} is neither a pyconsul command nor a program in this image")
-    return StartPlan(_with_exec(arguments), copies_local_config=_local_config_path(host) is not None)
-
-
-def _with_exec(arguments: Sequence[str]) -> Sequence[str]:
-    """Make `sh -c 'consul agent ...'` replace the shell, so that the agent receives the signal of `docker stop`.
-
-    The official image's shell does that for any last command. Debian's never does.
-    """
-    match arguments:
-        case ["sh" | "/bin/sh" as shell, "-c", script, *rest] if _ONLY_STARTS_AGENT.fullmatch(script.strip()):
-            return [shell, "-c", f"exec {script.strip()}", *rest]
-    return arguments
+    command = ["pyconsul-init", "--script", *arguments] if host.is_main_process else arguments
+    return StartPlan(command, copies_local_config=_local_config_path(host) is not None)
 
 
 def official_config_dir(host: Host) -> str:
@@ -116,10 +107,22 @@ def _official_data_dir(host: Host) -> str:
 
 def _plan_other_command(arguments: Sequence[str], host: Host) -> StartPlan:
     """Plan a pyconsul command other than `agent`."""
-    plan = StartPlan(_pyconsul_command(arguments, host), copies_local_config=_local_config_path(host) is not None)
+    needs_copy = _local_config_path(host) is not None and _names_config_dir(arguments, host)
+    plan = StartPlan(_pyconsul_command(arguments, host), copies_local_config=needs_copy, removes_copy=needs_copy)
     if _has_id_variables(host):
         return _drop_privileges(plan, host, owned_dirs=())
     return plan
+
+
+def _names_config_dir(arguments: Sequence[str], host: Host) -> bool:
+    """Return whether an argument is the configuration directory, or a file in it."""
+    config_dir = _absolute(official_config_dir(host), host.working_dir)
+    paths = [_absolute(argument.rpartition("=")[2], host.working_dir) for argument in arguments[1:]]
+    return any(config_dir in (path, os.path.dirname(path)) for path in paths)
+
+
+def _absolute(path: str, working_dir: str) -> str:
+    return os.path.normpath(os.path.join(working_dir, path))
 
 
 def _pyconsul_command(arguments: Sequence[str], host: Host) -> list[str]:
@@ -151,7 +154,7 @@ def _plan_progrium_agent(given: Sequence[str], host: Host, *, reads_config_dir: 
         flags.append("-data-dir=/data")
     flags += _address_flags(host)
 
-    texts += _named_config_texts(given, host)
+    texts += named_config_texts(given, host.working_dir, host)
     names_recursor = has_flag(given, "recursor") or any("recursor" in text for text in texts)
     needs_recursor = IMAGE_CONFIG_FILE in files and not names_recursor
     flags += _recursor_flags(host, default=PUBLIC_RECURSOR if needs_recursor else "none")
@@ -198,6 +201,8 @@ def _plan_agent(
     command = _pyconsul_command(["agent", *image_flags, *given], host)
     plan = StartPlan(command, data_dir=data_dir, local_config_path=_local_config_path(host))
     plan = _drop_privileges(plan, host, owned_dirs=(data_dir, config_dir))
+    user = plan.user or host
+    plan = replace(plan, working_dir=choose_working_dir(command, data_dir, host, user.uid, user.groups))
     plan = _warn_of_unread_files(plan, host)
     for variable, flag in ADDRESS_VARIABLES.items():
         if host.environ.get(variable) and not _flags_in_variable(variable, host):
@@ -209,20 +214,12 @@ def _plan_agent(
 def _warn_of_unread_files(plan: StartPlan, host: Host) -> StartPlan:
     """Add a warning for each of the image's directories that has the user's files, but that the agent does not read."""
     named_paths = [*flag_values(plan.command, "config-dir"), *flag_values(plan.command, "config-file")]
-    read_dirs = {os.path.normpath(path) for path in named_paths}
+    read_dirs = {_absolute(path, plan.working_dir or host.working_dir) for path in named_paths}
     read_dirs |= {os.path.dirname(path) for path in read_dirs}
-    for directory in sorted({"/config", os.path.normpath(official_config_dir(host))} - read_dirs):
+    for directory in sorted({"/config", _absolute(official_config_dir(host), host.working_dir)} - read_dirs):
         if _has_user_config(directory, host):
             plan = plan.with_warning(f"the files in {directory} are not read: to use them, add -config-dir={directory}")
     return plan
-
-
-def _named_config_texts(given: Sequence[str], host: Host) -> Iterator[str]:
-    """Yield the contents of the files selected by -config-dir and -config-file. Both accept a file or a directory."""
-    for path in (*flag_values(given, "config-dir"), *flag_values(given, "config-file")):
-        yield from host.config_texts(path).values()
-        directory, name = os.path.split(path)
-        yield host.config_texts(directory).get(name, "")
 
 
 def _local_config_path(host: Host) -> str | None:

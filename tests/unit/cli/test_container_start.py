@@ -37,6 +37,8 @@ class Host:
         self._files, self._docker = files, docker
         self.groups = {uid}
         self.only_for_root = ()
+        self.is_main_process = is_init
+        self.working_dir = "/"
 
     def user(self, name):
         if name != "pyconsul":
@@ -52,10 +54,13 @@ class Host:
         return {"eth0": "10.1.0.2", "eth1": "10.2.0.2"}[name]
 
     def config_texts(self, folder):
-        return self._configs.get(folder, {})
+        return self._configs.get(os.path.normpath(folder), {})
 
     def exists(self, path):
-        return path in self._files
+        return os.path.normpath(path) in self._files
+
+    def is_read_only(self, path):
+        return path == "/read-only"
 
     def is_program(self, name):
         return name in ("sh", "/bin/ls")
@@ -386,7 +391,17 @@ def test_unread_configuration_is_reported():
     assert warnings("consul agent -config-file /consul/config/acl.json", {"/consul/config": mine}) == ()
 
 
-@pytest.mark.parametrize(("line", "copies"), [("sh", True), ("validate x", True), ("agent", False), ("-ui", False)])
+@pytest.mark.parametrize(
+    ("line", "copies"),
+    [
+        ("sh", True),
+        ("validate /consul/config/", True),
+        ("validate x", False),
+        ("version", False),
+        ("agent", False),
+        ("-ui", False),
+    ],
+)
 def test_environment_config_is_copied_unless_the_agent_gets_it_by_flag(line, copies):
     assert make_plan(line.split(), Host({"CONSUL_LOCAL_CONFIG": "{}"})).copies_local_config == copies
     assert not make_plan(line.split(), Host()).copies_local_config
@@ -409,16 +424,35 @@ def test_copy_of_environment_config_keeps_the_users_local_json(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["local.json"]
 
 
+def test_script_runs_unchanged_under_init():
+    script = ["sh", "-c", "consul agent -dev"]
+    assert command(*script, is_init=True) == ["pyconsul-init", "--script", *script]
+
+
 @pytest.mark.parametrize(
-    ("script", "is_replaced"),
+    ("working_dir", "flag", "files", "expected"),
     [
-        ("consul agent -dev -node=$(hostname)\n", True),
-        ("/bin/consul agent \\\n  -server", True),
-        ("consul agent -dev & wait", False),
-        ("consul agent -dev\necho ended", False),
-        ("consul members", False),
+        ("/", "-ui", [], "/consul/data"),
+        ("/", "-config-file=etc/web.json", ["/etc/web.json"], "/"),
+        ("/", "-data-dir=data", ["/data"], "/consul/data"),
+        ("/", "-config-dir=../config", ["/consul/config", "/config"], "/consul/data"),
+        ("/app", "-pid-file=pid", [], "/app"),
+        ("/app", "-data-dir=state", ["/consul/data/state/node-id"], "/consul/data"),
+        ("/app", "-config-file=web.json", ["/app/web.json", "/consul/data/web.json"], "/consul/data"),
+        ("/app", '-hcl=ca_file = "ca.pem"', ["/consul/data/ca.pem"], "/consul/data"),
+        ("/app", '-hcl=check { args = ["sh", "./up"] }', ["/consul/data/up"], "/consul/data"),
+        ("/root", "-pid-file=pid", [], "/consul/data"),
+        ("/read-only", "-pid-file=pid", [], "/consul/data"),
+        ("/read-only", "-config-dir=.", ["/read-only/tls.json", "/consul/data/acl-tokens.json"], "/read-only"),
+        ("/read-only", "-config-dir=/read-only", ["/read-only/ca.pem"], "/read-only"),
     ],
 )
-def test_shell_that_only_starts_the_agent_is_replaced_by_it(script, is_replaced):
-    expected = f"exec {script.strip()}" if is_replaced else script
-    assert list(make_plan(["sh", "-c", script], Host()).command) == ["sh", "-c", expected]
+def test_agent_runs_where_its_relative_paths_lead(working_dir, flag, files, expected):
+    configs = {
+        "/read-only": {"tls.json": '{"server": true, "ca_file": "ca.pem"}'},
+        "/consul/data": {"acl-tokens.json": "{}"},
+    }
+    host = Host(files=files, configs=configs)
+    host.working_dir = working_dir
+    host.only_for_root = ("/root",)
+    assert make_plan(["agent", flag], host).working_dir == expected
