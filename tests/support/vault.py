@@ -20,6 +20,8 @@ class Mount:
 
     def __init__(self, now):
         self.now, self.issuers, self.default, self.pending, self.roles = now, [], 0, None, set()
+        self.deleted = []
+        """The paths of the deleted issuers and keys."""
         self.above, self.max_lease_ttl = [], ""
 
     def write(self, path, body):
@@ -75,6 +77,7 @@ class Vault:
         self.destroyed_secret_ids = set()
         """Secret IDs whose login is refused."""
         self.logins_fail = False
+        self.allows_delete = True
         self.logins, self.active = [], ""
         """The path and body of each login, and the address that a standby redirects clients to."""
 
@@ -91,7 +94,8 @@ class Vault:
         first, *lines = head.decode().strip().split("\r\n")
         headers = dict(line.split(": ", 1) for line in lines)
         body = json.loads(await reader.readexactly(int(headers.get("Content-Length", 0))) or "{}")
-        status, answer = self._answer(first.split()[1].removeprefix("/v1/"), body, headers.get("X-Vault-Token"))
+        method, path, _ = first.split()
+        status, answer = self._answer(method, path.removeprefix("/v1/"), body, headers.get("X-Vault-Token"))
         text = answer if isinstance(answer, str) else json.dumps(answer)
         location = f"Location: {answer}\r\n" if status == 307 else ""
         writer.write(f"HTTP/1.1 {status} -\r\n{location}Content-Length: {len(text)}\r\n\r\n{text}".encode())
@@ -101,7 +105,7 @@ class Vault:
         created_at, renewed_at = self.tokens.get(token, (0, 0))
         return min(renewed_at + self.period_s, created_at + self.lifetime_s) - self.now()
 
-    def _answer(self, path, body, token):
+    def _answer(self, method, path, body, token):
         if self.active:
             return 307, f"{self.active}/v1/{path}"
         name, _, rest = path.partition("/")
@@ -125,8 +129,13 @@ class Vault:
                 return 400, {"errors": ["invalid role or secret ID"]}
             self.tokens[token := f"login-{len(self.logins)}"] = self.now(), self.now()
             return 200, {"auth": {"client_token": token}}
-        if self._left_s(token) <= 0:
+        if self._left_s(token) <= 0 or (method == "DELETE" and not self.allows_delete):
             return 403, {"errors": ["permission denied"]}
+        if method == "DELETE":
+            mount.deleted.append(rest)
+            return 204, ""
+        if method == "GET" and rest.startswith("issuer/"):
+            return 200, {"data": {"key_id": rest.removeprefix("issuer/")}}
         if rest == "token/renew-self":
             self.renewals += 1
             self.tokens[token] = self.tokens[token][0], self.now()

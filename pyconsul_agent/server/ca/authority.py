@@ -167,7 +167,7 @@ class Authority:
         env = self._env
         if config.provider == "vault":
             return VaultProvider(
-                settings, self._vault_client(settings), env.uuid, self.now, is_primary=not self._primary
+                settings, self._vault_client(settings), env.uuid, self.now, self._log, is_primary=not self._primary
             )
         return BuiltinProvider(settings, self._tables, env, self._worker_thread)
 

@@ -8,6 +8,8 @@ from urllib.parse import quote
 from cryptography import x509
 
 from pyconsul_agent.env import issuing
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca.certificates import (
     CLOCK_SKEW_S,
     ca_name,
@@ -39,6 +41,7 @@ class VaultProvider:
         api: VaultAPI,
         new_uuid: Callable[[], str],
         now: Callable[[], int],
+        log: Log,
         *,
         is_primary: bool,
     ) -> None:
@@ -46,6 +49,7 @@ class VaultProvider:
         self._api = api
         self._new_uuid = new_uuid
         self._now = now
+        self._log = log
         self._is_primary = is_primary
         self._root = settings.root_path.strip("/")
         self._intermediate = settings.intermediate_path.strip("/")
@@ -78,7 +82,24 @@ class VaultProvider:
             # Since Vault 1.11, a mount can have several issuers, and keeps using the first by default.
             case [issuer, *_]:
                 await self._api.write(f"{mount}/config/issuers", default=issuer)
+                if existing_pem and _is_of_trust_domain(existing_pem, trust_domain):
+                    await self._delete_intermediate(existing_pem)
         return KeyPair(signed_pem)
+
+    async def _delete_intermediate(self, pem: str) -> None:
+        """Delete a replaced intermediate and its private key, or warn. The certificates that it signed stay valid."""
+        try:
+            path = await self._find_issuer(self._intermediate, key_id(pem))
+            if path is not None:
+                key = (await self._api.data(path)).get("key_id")
+                await self._api.delete(path)
+                await self._api.delete(f"{self._intermediate}/key/{quote(str(key), safe='')}")
+        except (RPCError, ValueError) as error:
+            self._log.warn(
+                "Cannot delete the previous intermediate CA and its key from Vault; delete them manually",
+                mount=self._intermediate,
+                error=str(error),
+            )
 
     async def can_sign(self, root: CARoot) -> bool:
         if self._is_primary and not await self._mount_has_key(self._root, key_id(root.root_cert)):
@@ -130,11 +151,18 @@ class VaultProvider:
         root_key_id = key_id(root.root_cert)
         if await self._mount_has_key(self._root, root_key_id):
             return f"{self._root}/root"
-        for issuer in (await self._api.data(f"{self._root}/issuers?list=true")).get("keys") or ():
-            path = f"{self._root}/issuer/{quote(str(issuer), safe='')}"
-            if key_id((await self._api.read(f"{path}/pem"))[1]) == root_key_id:
+        path = await self._find_issuer(self._root, root_key_id)
+        if path is None:
+            raise ValueError(f"the mount {self._root} no longer holds the active root")
+        return path
+
+    async def _find_issuer(self, mount: str, wanted_key_id: str) -> str | None:
+        """Return the path of the issuer that has a key, or None if the mount has no such issuer."""
+        for issuer in (await self._api.data(f"{mount}/issuers?list=true")).get("keys") or ():
+            path = f"{mount}/issuer/{quote(str(issuer), safe='')}"
+            if key_id((await self._api.read(f"{path}/pem"))[1]) == wanted_key_id:
                 return path
-        raise ValueError(f"the mount {self._root} no longer holds the active root")
+        return None
 
     def _leaf_ttl(self, root: CARoot) -> Duration:
         """Return the leaf TTL, capped because Vault rejects a leaf that outlives the intermediate.
@@ -182,6 +210,12 @@ class VaultProvider:
     def _key_params(self) -> dict[str, object]:
         kind, bits = self.settings.key_kind
         return {"key_type": kind, "key_bits": bits}
+
+
+def _is_of_trust_domain(pem: str, trust_domain: str) -> bool:
+    """Return whether a CA certificate was made for this mesh, and not put into the mount for another use."""
+    names = issuing.find_extension(issuing.load_certificate(pem), x509.SubjectAlternativeName)
+    return names is not None and f"spiffe://{trust_domain}" in names.get_values_for_type(x509.UniformResourceIdentifier)
 
 
 def _format_ttl(ttl: Duration) -> str:

@@ -64,6 +64,10 @@ class VaultAPI:
         _, text = await self._send_request("POST", path, json.dumps(fields).encode(), absent)
         return _response_section("data", path, text)
 
+    async def delete(self, path: str) -> None:
+        """Send a DELETE."""
+        await self._send_request("DELETE", path, b"", ())
+
     async def pem(self, path: str, field: str, **fields: object) -> str:
         """Send a POST, and return one PEM field of the response's `data`."""
         pem = (await self.write(path, absent=(), **fields)).get(field)

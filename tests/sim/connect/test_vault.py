@@ -267,3 +267,18 @@ def test_configured_cluster_id_sets_trust_domain():
     simulate(scenario)
     with pytest.raises(ValueError, match="not a valid UUID"):
         initial_configuration("consul", {"cluster_id": "one"}, None)
+
+
+@pytest.mark.parametrize("allows_delete", [True, False])
+def test_replaced_intermediate_is_deleted_or_reported(allows_delete):
+    async def scenario(site):
+        vault = await start_vault(site)
+        vault.allows_delete = allows_delete
+        api = await site.server(connect=ON_VAULT)
+        root = await active(api)
+        await api.ok(CONFIGURE, {"Provider": "vault", "Config": VAULT | {"RootPKIPath": "other"}})
+        await path_to(root, api)
+        assert vault.mounts["dc1"].deleted == (["issuer/0", "key/0"] if allows_delete else [])
+        assert any("Cannot delete the previous intermediate" in line for line in site.log) != allows_delete
+
+    simulate(scenario)
