@@ -44,6 +44,16 @@ def _except_in_1_22(*release: int) -> bool:
     return field(default=False, metadata={"since": release, "except_in_1_22": True})
 
 
+def _fixed_in(*release: int) -> bool:
+    """Declare the fix of a plainly wrong but harmless result, which only an explicit 1.10.11 keeps."""
+    return field(default=False, metadata={"since": release, "fixed": True})
+
+
+def _only_in_latest(*release: int) -> bool:
+    """Declare the fix of a result that a working script may rely on, so that only `latest` has it."""
+    return field(default=False, metadata={"since": release, "only_in_latest": True})
+
+
 def _added_in(*release: int) -> bool:
     """Declare an added feature, which the reference version rejects or ignores. It is enabled by default."""
     return field(default=False, metadata={"since": release, "added": True})
@@ -69,13 +79,13 @@ class Presented:
 
     version: str = CONSUL_VERSION
     is_default: bool = False
-    """Whether `present_version` is unset, which selects the reference version with all added features."""
+    """Whether `present_version` is unset, which selects the reference version with all additions and fixes."""
 
     unknown_id_is_404: bool = _changed_in(1, 11)
     """Whether a request for a check or service that the agent does not have returns 404."""
-    dns_answers_in_asked_domain: bool = _changed_in(1, 11)
+    dns_answers_in_asked_domain: bool = _fixed_in(1, 11)
     """Whether DNS answers use names under `alt_domain` when the question does."""
-    dns_typed_addresses: bool = _changed_in(1, 11)
+    dns_typed_addresses: bool = _fixed_in(1, 11)
     """Whether an `addr` lookup for a different record type returns the address in the additional section."""
     config_delete_cas: bool = _stored_since(1, 11)
     """Whether deleting a config entry accepts `?cas=`."""
@@ -124,8 +134,8 @@ class Presented:
     """Whether an upstream without a mesh gateway mode inherits its proxy's mode."""
     defaults_without_id: bool = _changed_in(1, 16, 4)
     """Whether a proxy without `DestinationServiceID` gets central configuration. This may predate 1.16.4."""
-    service_check_timing: bool = _changed_in(1, 16, 4)
-    """Whether the checks in a service's definition show `Interval` and `Timeout`. This may predate 1.16.4."""
+    service_check_timing: bool = _fixed_in(1, 11, 4)
+    """Whether the checks in a service's definition show `Interval` and `Timeout`."""
     narrowed_identities: bool = _changed_in(1, 16, 4)
     """Whether a service identity listed both with and without datacenters is limited to those datacenters.
 
@@ -211,6 +221,14 @@ class Presented:
     """Whether `disable_kv_key_validation` defaults to false."""
     reaches_invalid_keys: bool = _except_in_1_22(1, 22)
     """Whether a key that fails validation can still be read, released and deleted."""
+    autopilot_cleans_up_by_default: bool = _only_in_latest(1, 11)
+    """Whether an update of autopilot's configuration that omits `CleanupDeadServers` turns it on."""
+    recursive_key_names: bool = _only_in_latest(1, 14)
+    """Whether `kv get -recurse -keys` lists the whole tree, and honors `-detailed`."""
+    refuses_unknown_config_format: bool = _only_in_latest(1, 15)
+    """Whether a `-config-file` that is neither `.hcl` nor `.json` is an error, instead of being skipped."""
+    envoy_needs_grpc_port: bool = _only_in_latest(1, 15, 1)
+    """Whether `connect envoy` without `-grpc-addr` fails if the agent has no gRPC port."""
 
     # Errors and validation, as recorded from 1.16.4. Some of these came before 1.13.
     no_bad_request_prefix: bool = _changed_in(1, 13)
@@ -344,19 +362,25 @@ def presented_for_release(release: tuple[int, ...]) -> Presented:
     return Presented(".".join(map(str, release)), **rows)
 
 
+def _set_rows(value: bool, *marks: str) -> dict[str, Any]:
+    """Return `value` for each row that was declared with one of the marks."""
+    return {row.name: value for row in fields(Presented) if any(row.metadata.get(mark) for mark in marks)}
+
+
 REFERENCE = _presented_for_version(CONSUL_VERSION)
-_OFF_IN_1_22: dict[str, Any] = {row.name: False for row in fields(Presented) if row.metadata.get("except_in_1_22")}
+LATEST = _presented_for_version("1.22.0")
 PRESENTABLE_VERSIONS = {
     CONSUL_VERSION: REFERENCE,
-    "1.16.4": _presented_for_version("1.16.4"),
-    "1.22": replace(_presented_for_version("1.22.0"), **_OFF_IN_1_22),
-    "latest": _presented_for_version("1.22.0"),
+    "1.16.4": replace(_presented_for_version("1.16.4"), **_set_rows(False, "only_in_latest")),
+    "1.22": replace(_presented_for_version("1.22.0"), **_set_rows(False, "only_in_latest", "except_in_1_22")),
+    "latest": LATEST,
 }
 """The versions that an agent can present, keyed by `present_version` value.
 
-The responses of a numbered value never change. `latest` has every row of the table, including future ones.
+The responses of a numbered value change only to correct a wrong result. `latest` has every row of the table, including
+future ones.
 """
-DEFAULT = Presented(CONSUL_VERSION, True, **{row.name: True for row in fields(Presented) if row.metadata.get("added")})
+DEFAULT = Presented(CONSUL_VERSION, True, **_set_rows(True, "added", "fixed"))
 """The version that is presented when `present_version` is not set."""
 STORED_FEATURES = tuple(row.name for row in fields(Presented) if row.metadata.get("stored"))
 """The features that let a leader write data that older servers would apply differently."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shutil
 import tempfile
 from collections.abc import Sequence
@@ -12,6 +11,7 @@ from typing import Any
 
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.cli import envoy_gateway as gateways
+from pyconsul_agent.cli.agent_version import presented_by
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
 from pyconsul_agent.cli.envoy_grpc import agent_grpc_target, resolve_address, validation_context
 from pyconsul_agent.cli.flags import Flag
@@ -21,7 +21,6 @@ from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.catalog import AccessLogsConfig
 from pyconsul_agent.structs.unsupported import Unsupported
-from pyconsul_agent.version import presented_for_release
 from pyconsul_agent.xds import access_logs
 from pyconsul_agent.xds.bootstrap import BootstrapInputs, build_bootstrap
 from pyconsul_agent.xds.settings import Settings
@@ -110,12 +109,9 @@ def _bootstrap_config(context: Context, api: API, service: dict[str, Any]) -> di
 def _has_metrics_of_1_16(api: API) -> bool:
     """Return whether the agent names Envoy's metrics as Consul 1.16 does. The request needs no permission."""
     try:
-        version = api.json(call(LocalAgent.version))["HumanVersion"]
+        return presented_by(api).envoy_metrics_of_1_16
     except APIError as error:
-        if error.status == 404:  # Consul before 1.16 lacks the route
-            return False
         raise ValueError(f"failed to read the agent's version: {error}") from None
-    return presented_for_release(tuple(map(int, re.findall(r"\d+", version)[:3]))).envoy_metrics_of_1_16
 
 
 def _access_logs(settings: dict[str, Any]) -> AccessLogsConfig:

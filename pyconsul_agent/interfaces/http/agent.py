@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Re
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, VERSION
+from pyconsul_agent.version import CONSUL_REVISION, ENVOY_VERSIONS, LATEST, VERSION
 from pyconsul_agent.wire.cloud_join import join_address_problem
 from pyconsul_agent.wire.go.gojson import Ordered
 
@@ -93,6 +93,8 @@ class AgentEndpoints(Handlers):
         )
         if self._defaults.presented.is_default:
             document["PyconsulAdditions"] = True
+        if self._defaults.presented == LATEST:
+            document["PyconsulLatest"] = True
         return self._json(document, request)
 
     async def host(self, request: Request) -> Response:
