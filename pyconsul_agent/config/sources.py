@@ -17,7 +17,7 @@ from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
-from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
+from pyconsul_agent.version import DEFAULT, PRESENT_VERSION_VARIABLE, PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.go.documents import decode_text, read
 from pyconsul_agent.wire.go.gojson_reader import type_mismatch_error
 
@@ -115,7 +115,17 @@ def load(sources: Sources, files: Files) -> Options:
         elif options.backup != BackupOptions():
             backup_warning = "`backup` has no effect without enrollment (-init, -join-token): use `snapshot agent`"
             options = replace(options, warnings=(*options.warnings, backup_warning))
+    presented = PRESENTABLE_VERSIONS.get(options.present_version, DEFAULT)  # validation reports an unknown value
+    if presented.refuses_unknown_config_format:
+        _require_known_formats(sources, files)
     return replace(options, origins=origins)
+
+
+def _require_known_formats(sources: Sources, files: Files) -> None:
+    """Raise ConfigError if a file that was named explicitly has been skipped."""
+    for path in sources.paths:
+        if not (sources.config_format or _format_of(path) or files.is_dir(path)):
+            raise ConfigError(f"file {path} has unknown extension; must be .hcl or .json, or config format must be set")
 
 
 def current_files(origins: Origins, files: Files) -> tuple[tuple[str, str], ...]:

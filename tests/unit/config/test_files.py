@@ -156,3 +156,17 @@ def test_null_in_collection_becomes_empty_string(tmp_path):
 def test_empty_duration_is_invalid(tmp_path):
     (tmp_path / "a.json").write_text('{"retry_interval": ""}')
     assert 'retry_interval: invalid duration: "": time: invalid duration ""' in refusal(tmp_path)
+
+
+def test_named_file_of_unknown_format_is_an_error_only_with_latest(tmp_path):
+    file = tmp_path / "acl.conf"
+    file.write_text("acl { enabled = true }")
+
+    def load(path, version):
+        sources = Sources(paths=[str(path)], dev_mode=True, flags={"present_version": version})
+        return configure(sources, files=RealFiles(), interfaces=[], hostname="h")
+
+    with pytest.raises(ConfigError, match=r"acl\.conf has unknown extension"):
+        load(file, "latest")
+    for path, version in ((file, ""), (file, "1.16.4"), (tmp_path, "latest")):
+        assert load(path, version).warnings[0].startswith(f"skipping file {file}")
