@@ -19,6 +19,7 @@ from pyconsul_agent.interfaces.http.params import (
     Defaults,
     meta_headers,
     read_fields,
+    request_datacenter,
     request_token,
     require_storable_acl,
 )
@@ -68,6 +69,8 @@ class Collection(Record, kw_only=True):
     missing_is_denied: bool = False
     """Whether a missing object is reported with the same error as an unknown token, for compatibility with Consul."""
     create_forbids_key: bool = False
+    is_local: bool = False
+    """Whether each datacenter has its own objects of this kind, so that a write honors `dc`."""
 
 
 COLLECTIONS = (
@@ -120,6 +123,7 @@ COLLECTIONS = (
         id_field="binding_rule_id",
         filter_param="authmethod",
         filter_field="auth_method",
+        is_local=True,
     ),
     Collection(
         list_path="auth-methods",
@@ -136,6 +140,7 @@ COLLECTIONS = (
         set=methods.AUTH_METHOD_SET,
         delete=methods.AUTH_METHOD_DELETE,
         id_field="auth_method_name",
+        is_local=True,
     ),
 )
 
@@ -246,6 +251,7 @@ class CollectionHandlers(ServerHandlers):
     async def _call(self, method: Method[Any, Any], request: Request, extra_fields: dict[str, Any]) -> Any:
         """Make the RPC. The servers forward it if the object belongs to the primary datacenter."""
         secret = request_token(request, self._defaults)
-        return await self._caller.call(
-            method, method.request(datacenter=self._defaults.datacenter, token=secret, **extra_fields)
-        )
+        datacenter = self._defaults.datacenter
+        if self._collection.is_local:
+            datacenter = request_datacenter(request, self._defaults)
+        return await self._caller.call(method, method.request(datacenter=datacenter, token=secret, **extra_fields))
