@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, newer_field, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, GoTime, duration, newer_field, wire
 
 
 class AutopilotConfig(GoStruct):
@@ -21,6 +21,14 @@ class AutopilotConfig(GoStruct):
     upgrade_version_tag: str = wire("UpgradeVersionTag", default="")
     create_index: int = wire("CreateIndex", default=0)
     modify_index: int = wire("ModifyIndex", default=0)
+
+
+AUTOPILOT_DEFAULTS = AutopilotConfig(
+    cleanup_dead_servers=True,
+    last_contact_threshold=duration(0.2),
+    max_trailing_logs=250,
+    server_stabilization_time=duration(10.0),
+)
 
 
 class AutopilotServerHealth(GoStruct):

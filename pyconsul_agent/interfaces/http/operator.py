@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
@@ -14,7 +16,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
-from pyconsul_agent.record import replace
+from pyconsul_agent.record import fields, replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.methods import (
     OPERATOR_AUTOPILOT_GET_CONFIGURATION,
@@ -26,7 +28,7 @@ from pyconsul_agent.structs.methods import (
     OPERATOR_SERVER_HEALTH,
     OPERATOR_USAGE,
 )
-from pyconsul_agent.structs.operator import AutopilotConfig, AutopilotHealthReply, AutopilotState
+from pyconsul_agent.structs.operator import AUTOPILOT_DEFAULTS, AutopilotConfig, AutopilotHealthReply, AutopilotState
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     RaftRemovePeerRequest,
@@ -124,7 +126,7 @@ class Operator(ServerHandlers):
         if is_cas:
             index = parse_parameter(parse_uint, request.query.get("cas"), 400, error_prefix, add_prefix=True)
         try:
-            config = decode(AutopilotConfig, parse(request.body))
+            config = self._decode_autopilot(parse(request.body))
             for name, value in (("MaxTrailingLogs", config.max_trailing_logs), ("MinQuorum", config.min_quorum)):
                 if value < 0:
                     raise ValueError(
@@ -137,6 +139,20 @@ class Operator(ServerHandlers):
         )
         was_stored = await self._caller.call(OPERATOR_AUTOPILOT_SET_CONFIGURATION, rpc_request)
         return self._json(was_stored if is_cas else True, request)
+
+    def _decode_autopilot(self, document: Any) -> AutopilotConfig:
+        """Decode autopilot's configuration, with defaults for the omitted fields. Raises ValueError."""
+        config = decode(AutopilotConfig, document)
+        given_keys = {key.lower().replace("_", "") for key, value in (document or {}).items() if value is not None}
+        given_values = {
+            field.name: getattr(config, field.name)
+            for field in fields(config)
+            if field.name.replace("_", "") in given_keys
+        }
+        defaults = replace(
+            AUTOPILOT_DEFAULTS, cleanup_dead_servers=self._defaults.presented.autopilot_cleans_up_by_default
+        )
+        return replace(defaults, **given_values)
 
     async def health(self, request: Request) -> Response:
         """Return the servers' health; 429 unless all are healthy."""

@@ -19,7 +19,6 @@ from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.directory import servers_by_id
 from pyconsul_agent.server.leader.server_health import (
-    AUTOPILOT_DEFAULTS,
     VOTER,
     LeaderPosition,
     Moment,
@@ -35,7 +34,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
-from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
+from pyconsul_agent.structs.operator import AUTOPILOT_DEFAULTS, AutopilotConfig, RaftStats
 from pyconsul_agent.structs.raft import Configuration, Suffrage
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 

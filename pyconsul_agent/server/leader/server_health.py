@@ -12,7 +12,7 @@ from itertools import permutations
 
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, duration, seconds
+from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, seconds
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
@@ -456,11 +456,3 @@ def _compare_servers(server: ServerState, other: ServerState) -> int:
     if difference_s:
         return (-1 if difference_s < 0 else 1) * (1 if server.healthy else -1)
     return -1 if server.id < other.id else 1
-
-
-AUTOPILOT_DEFAULTS = AutopilotConfig(
-    cleanup_dead_servers=True,
-    last_contact_threshold=duration(0.2),
-    max_trailing_logs=250,
-    server_stabilization_time=duration(10.0),
-)

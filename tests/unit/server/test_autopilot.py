@@ -14,7 +14,6 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.leader import autopilot
 from pyconsul_agent.server.leader.autopilot import Autopilot, quorum_reducing_removals
 from pyconsul_agent.server.leader.server_health import (
-    AUTOPILOT_DEFAULTS,
     LeaderPosition,
     Moment,
     Removals,
@@ -28,7 +27,7 @@ from pyconsul_agent.server.leader.server_health import (
 )
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.structs.operator import AutopilotConfig, RaftStats
+from pyconsul_agent.structs.operator import AUTOPILOT_DEFAULTS, AutopilotConfig, RaftStats
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from pyconsul_agent.wire.go import gojson
 from tests.support.memory_net import Clock, Recorder, run

@@ -30,7 +30,7 @@ from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.status import Status
 from pyconsul_agent.server.endpoints.txn import Txn
-from pyconsul_agent.server.leader.server_health import AUTOPILOT_DEFAULTS, LeaderPosition, Moment, evaluate_servers
+from pyconsul_agent.server.leader.server_health import LeaderPosition, Moment, evaluate_servers
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import unguarded_handler
 from pyconsul_agent.state.store import Store
@@ -43,7 +43,7 @@ from pyconsul_agent.structs.federation import FederationStateRequest
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.structs.operator import RaftStats
+from pyconsul_agent.structs.operator import AUTOPILOT_DEFAULTS, RaftStats
 from pyconsul_agent.structs.raft import Configuration, Server
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
