@@ -53,10 +53,15 @@ def join_problems(problems: Problems) -> Problems:
         yield str(combine_problems(problem_list))
 
 
-def validate_strictly(entry: ConfigEntry) -> None:
-    """Raise RPCError for entries that Consul 1.16 rejects, and that 1.10 accepts or rejects with another message."""
+def require_global_name(entry: ConfigEntry) -> None:
+    """Raise RPCError for `proxy-defaults` with a name that normalization would turn into `global`."""
     if isinstance(entry, entries.ProxyConfigEntry) and entry.name not in ("", PROXY_GLOBAL):
         raise RPCError(f'invalid name ({quote(entry.name)}), only "global" is supported')
+
+
+def validate_strictly(entry: ConfigEntry) -> None:
+    """Raise RPCError for entries that Consul 1.16 rejects, and that 1.10 accepts or rejects with another message."""
+    require_global_name(entry)
     if isinstance(entry, routing.ServiceResolverConfigEntry) and entry.name:
         raise_first(_strict_resolver_problems(entry))
 

@@ -213,7 +213,11 @@ class ConfigEntries(StoreService):
     @rpc_handler(methods.CONFIG_ENTRY_DELETE)
     async def delete(self, request: ConfigEntryRequest, *, caller: ResolvedToken) -> ConfigEntryDeleteResponse:
         """Delete an entry by kind and name. It is not an error if it does not exist."""
-        entry = normalize_entry(self._writable_entry(request, caller))
+        from pyconsul_agent.state.config_rules_fields import require_global_name
+
+        entry = self._writable_entry(request, caller)
+        require_global_name(entry)
+        entry = normalize_entry(entry)
         op = DELETE_CAS if request.op == DELETE_CAS else DELETE
         if op == DELETE_CAS and (problem := self._version_gate.refusal("config_delete_cas", "deleting with cas")):
             raise RPCError(problem)
