@@ -159,13 +159,15 @@ def validate_registration(request: RegisterRequest, *, newer_wording: bool = Fal
         raise RPCError("Must provide address if SkipNodeUpdate is not set")
     service = None if request.service is None else validate_service(request.service, newer_wording=newer_wording)
     checks = (request.checks or ()) + ((request.check,) if request.check else ())
-    validated_checks = tuple(
-        validate_check(check if check.node else replace(check, node=request.node)) for check in checks
-    )
-    for check in validated_checks:
-        if check.node != request.node and fold(check.node) == fold(request.node):  # later versions would apply it
-            raise RPCError(f'check node "{check.node}" does not match node "{request.node}"')
+    validated_checks = tuple(validate_check(_with_node_name(check, request.node)) for check in checks)
     return replace(request, service=service, check=None, checks=validated_checks or request.checks)
+
+
+def _with_node_name(check: HealthCheck, node: str) -> HealthCheck:
+    """Give a check its registration's spelling of the node name, the only one that servers of all versions apply."""
+    if not check.node or fold(check.node) == fold(node):
+        return replace(check, node=node)
+    return check
 
 
 def _check_service_id_case(store: Store, request: RegisterRequest) -> None:

@@ -304,7 +304,7 @@ class PreparedQueries(StoreService):
         )
         if node and datacenter == self._datacenter:
             for position, row in enumerate(rows[:SOURCE_NODE_SCAN_MAX]):
-                if _node_name(row) == node:
+                if _node_name(row).lower() == node.lower():
                     rows[0], rows[position] = row, rows[0]
                     break
         return rows

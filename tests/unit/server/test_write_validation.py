@@ -35,9 +35,9 @@ META_REFUSAL = (
 )
 
 
-def test_check_with_node_case_mismatch_is_rejected():
-    with pytest.raises(RPCError, match='check node "N" does not match node "n"'):
-        validate_registration(RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c")))
+def test_check_gets_its_registrations_spelling_of_the_node():
+    request = RegisterRequest(node="n", address="10.0.0.1", check=HealthCheck(node="N", name="c"))
+    assert [check.node for check in validate_registration(request).checks] == ["n"]
 
 
 async def try_register(service, *existing_services):
