@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_agent import hostport
 from pyconsul_agent.agent.cache import DATACENTERS, HEALTH_NODES, CacheType
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads
+from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads, mesh_subset_filter
 from pyconsul_agent.agent.remote_cluster_reads import RemoteClusterReads
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.record import replace
@@ -135,7 +135,10 @@ class MeshGatewayWatch:
             if not (all_instances := self._instances(name)):
                 continue
             resolver = resolvers.get(name.lower(), ServiceResolverConfigEntry())
-            subsets = {key: self._instances(name, rule.filter) for key, rule in (resolver.subsets or {}).items()}
+            subsets = {
+                key: self._instances(name, mesh_subset_filter(rule.filter))
+                for key, rule in (resolver.subsets or {}).items()
+            }
             services.append(RoutedService(name, resolver, {"": all_instances, **subsets}))
         return services
 
@@ -195,7 +198,9 @@ class MeshGatewayWatch:
         chain = exported_chain(chain)
         targets = (chain.targets or {}).items()
         return ResolvedUpstream(
-            upstream, chain, {key: self._instances(target.service, target.subset.filter) for key, target in targets}
+            upstream,
+            chain,
+            {key: self._instances(target.service, mesh_subset_filter(target.subset.filter)) for key, target in targets},
         )
 
     def _peering_servers(self, base: ProxySnapshot) -> dict[str, PeeringServers]:

@@ -51,6 +51,16 @@ RequestT = TypeVar("RequestT", bound=QueryOptions)
 ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
+def mesh_subset_filter(expression: str) -> str:
+    """Return the filter that selects a subset among the mesh endpoints of a service.
+
+    A terminating gateway lacks the tags and metadata of the instances behind it, and applies the subset itself.
+    """
+    if not expression:
+        return ""
+    return f'Service.Kind == "terminating-gateway" or {expression}'
+
+
 class LatestResult(MutableRecord, Generic[T]):
     """The last successfully read value, and the failures since then."""
 

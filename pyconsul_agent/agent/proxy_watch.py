@@ -8,7 +8,7 @@ from functools import partial
 from pyconsul_agent.agent.api_gateway_watch import read_gateway
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, CacheResult, CacheType
 from pyconsul_agent.agent.mesh_gateway_watch import MeshGatewayWatch
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads
+from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads, mesh_subset_filter
 from pyconsul_agent.agent.remote_cluster_reads import CallPeering, RemoteClusterReads
 from pyconsul_agent.agent.transparent_watch import TransparentWatch
 from pyconsul_agent.env.log import Log
@@ -405,7 +405,7 @@ class ProxyWatch:
             datacenter=target.datacenter,
             token=self._token,
             service_name=target.service,
-            filter=target.subset.filter,
+            filter=mesh_subset_filter(target.subset.filter),
             connect=True,
         )
 
