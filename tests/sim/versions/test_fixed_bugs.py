@@ -1,0 +1,136 @@
+"""Bugs that Consul has fixed are fixed here too. In virtual time."""
+
+import asyncio
+
+import pytest
+
+from conformance.dns.replies import packet
+from pyconsul_agent.wire import xds
+from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, web
+from tests.support.acl_cluster import ROOT, simulate
+from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
+
+CATALOG = "PUT /v1/catalog/register"
+CONFIG = "PUT /v1/config"
+AUTOPILOT = "/v1/operator/autopilot/configuration"
+DEFAULT_AND_LATEST = pytest.mark.parametrize("version", ["", "latest"])
+UNLESS_1_10_11 = pytest.mark.parametrize(("version", "is_fixed"), [("", True), ("latest", True), ("1.10.11", False)])
+
+
+@UNLESS_1_10_11
+def test_srv_target_is_in_the_queried_domain_and_answers_only_its_type(version, is_fixed):
+    async def scenario(site):
+        api = await site.server(present_version=version, alt_domain="corp", tokens={"default": ROOT})
+        await api.ok(REGISTER, {"Name": "web", "Address": "10.9.0.2", "Port": 80})
+
+        async def answers(name, kind):
+            return (await api.resolve(packet({"name": name, "type": kind}))).answers
+
+        (record,) = await answers("_web._tcp.service.corp.", "SRV")
+        target = record.data[-1]
+        assert target == ("0a090002.addr.dc1.corp." if is_fixed else "0a090002.addr.dc1.consul.")
+        assert len(await answers(target, "A")) == 1
+        assert len(await answers(target, "AAAA")) == (0 if is_fixed else 1)
+
+    simulate(scenario)
+
+
+@UNLESS_1_10_11
+def test_check_in_a_service_definition_shows_its_timing(version, is_fixed):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        await api.ok(REGISTER, {"Name": "web", "Check": {"TCP": "10.0.0.11:80", "Interval": "9s", "Timeout": "2s"}})
+        check = (await api.ok("GET /v1/agent/checks"))["service:web"]
+        assert (check["Interval"], check["Timeout"]) == (("9s", "2s") if is_fixed else ("", ""))
+
+    simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_omitted_autopilot_thresholds_get_their_defaults(version):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+
+        async def stored_after(update):
+            await api.ok(f"PUT {AUTOPILOT}", update)
+            config = await api.ok(f"GET {AUTOPILOT}")
+            keys = ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "ServerStabilizationTime")
+            return [config[key] for key in keys]
+
+        assert await stored_after({"MinQuorum": 3}) == [version == "latest", "200ms", 250, "10s"]
+        assert await stored_after({"CleanupDeadServers": False, "max_trailing_logs": 0}) == [False, "200ms", 0, "10s"]
+
+    simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_deleting_proxy_defaults_by_another_name_keeps_the_global_entry(version):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        await api.ok(CONFIG, HTTP_EVERYWHERE)
+        refusal = 'invalid name ("web"), only "global" is supported'
+        assert await api.said("DELETE /v1/config/proxy-defaults/web") == (500, refusal)
+        await api.ok("GET /v1/config/proxy-defaults/global")
+
+    simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_node_names_match_in_any_letter_case(version):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        for node in "abcd":
+            check = {"Node": node.upper(), "Name": "up", "Status": "passing"}
+            await api.ok(CATALOG, {"Node": node, "Address": "10.9.0.1", "Service": {"Service": "web"}, "Check": check})
+        await api.ok("POST /v1/query", {"Name": "web", "Service": {"Service": "web"}})
+        for node in "abcd":
+            nearest = (await api.ok(f"GET /v1/query/web/execute?near={node.upper()}"))["Nodes"][0]
+            assert nearest["Node"]["Node"] == nearest["Checks"][0]["Node"] == node
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_auth_methods_and_binding_rules_are_written_in_the_requested_datacenter():
+    async def scenario(site):
+        api = await site.server()
+        replication = {"tokens": {"replication": ROOT}, "acl": {"enable_token_replication": True}}
+        other = await site.server("other", datacenter="dc2", retry_join_wan=[api.node.ip], **replication)
+        await asyncio.sleep(10)
+        method = {"Name": "ci", "Type": "jwt", "Config": {"JWTValidationPubKeys": [certificate("ci")["Certificate"]]}}
+        await api.ok("PUT /v1/acl/auth-method", method)
+        await api.ok("PUT /v1/acl/auth-method?dc=dc2", method)
+        rule = await api.ok(
+            "PUT /v1/acl/binding-rule?dc=dc2", {"AuthMethod": "ci", "BindType": "role", "BindName": "r"}
+        )
+        assert await other.ok("GET /v1/acl/binding-rules") == [rule]
+        await api.ok(f"DELETE /v1/acl/binding-rule/{rule['ID']}?dc=dc2")
+        assert await other.ok("GET /v1/acl/binding-rules") == []
+        await api.ok("DELETE /v1/acl/auth-method/ci?dc=dc2")
+        assert await other.ok("GET /v1/acl/auth-methods") == []
+        await api.ok("GET /v1/acl/auth-method/ci")
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+@DEFAULT_AND_LATEST
+def test_subset_of_an_external_service_is_reached_through_its_gateway(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        for port in (1, 2):
+            service = {"ID": f"db{port}", "Service": "db", "Port": port, "Meta": {"v": str(port)}}
+            await api.ok(CATALOG, {"Node": "ext", "Address": "10.9.0.1", "Service": service})
+        await api.ok(REGISTER, {"Name": "egress", "Kind": "terminating-gateway", "Port": 8443})
+        await api.ok(REGISTER, {"Name": "mesh", "Kind": "mesh-gateway", "Port": 8444})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 5432}]))
+        await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "db"}]})
+        subsets = {"v1": {"Filter": "Service.Meta.v == 1 and Node.Node == ext"}}
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", "DefaultSubset": "v1", "Subsets": subsets})
+        for proxy, port in ((SIDECAR, 8443), ("mesh", 8443), ("egress", 1)):
+            resources = await fetch_resources(site.env.net, api.node.ip, proxy)
+            (subset,) = (value for name, value in resources[xds.ENDPOINTS].items() if "v1.db." in name)
+            (endpoint,) = subset["endpoints"][0]["lb_endpoints"]
+            assert endpoint["endpoint"]["address"]["socket_address"]["port_value"] == port
+
+    simulate(scenario)
