@@ -6,14 +6,17 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.api.mesh import ConfigEntries
+from pyconsul_agent.cli.agent_version import presented_by
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
+from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs import config_kinds
+from pyconsul_agent.structs.config_kinds import PROXY_DEFAULTS, PROXY_GLOBAL
+from pyconsul_agent.version import first_version_with
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.documents import decode_text, detect_language, read
 
@@ -57,22 +60,45 @@ def run_write(context: Context, arguments: Sequence[str]) -> int:
     """Write a config entry read from a file or standard input."""
     if len(arguments) != 1:
         return context.print_error("Must provide exactly one positional argument to specify the config entry to write")
-    with (
-        fail_on_os_error("Failed to load data: Failed to read file: "),
-        fail_on_error("Failed to load data", DecodeError),
-    ):
-        text = _read_input(context, arguments[0])
-    warnings: list[str] = []
-    with fail_on_error("Failed to decode config entry input", BadEntry):
-        entry = parse_entry(text, warnings)
-    for warning in warnings:
-        context.print_error(warning)
+    entry = _load_entry(context, arguments[0])
     label = f"{entry['Kind']}/{entry.get('Name', '')}"
     write = call(ConfigEntries.put, {}, cas=context.number("modify-index") if context.on("cas") else None)
     if not admin_client(context).perform(f"Error writing config entry {label}", write.with_body(entry)):
         return context.print_error(f"Config entry not updated: {label}")
     context.print_line(f"Config entry written: {label}")
+    _warn_of_permissive_mode(context, entry)
     return 0
+
+
+def _warn_of_permissive_mode(context: Context, entry: Mapping[str, Any]) -> None:
+    """Warn if an entry lets sidecars accept connections without mutual TLS."""
+    values = {key.lower().replace("_", ""): value for key, value in entry.items()}
+    if values.get("mutualtlsmode") == "permissive":
+        context.print_error(
+            "WARNING: MutualTLSMode=permissive is insecure: intentions do not apply to callers without a certificate. "
+            'Set it to "strict" once all callers are in the mesh.'
+        )
+    elif values.get("allowenablingpermissivemutualtls") in (True, "true"):
+        context.print_error(
+            "WARNING: AllowEnablingPermissiveMutualTLS=true lets services accept callers without a certificate. "
+            "To find such services, run: consul config list -kind service-defaults "
+            "-filter 'MutualTLSMode == permissive'"
+        )
+
+
+def _load_entry(context: Context, path: str) -> dict[str, Any]:
+    """Read an entry from a file or standard input, and print the parser's warnings. Raises Failure."""
+    with (
+        fail_on_os_error("Failed to load data: Failed to read file: "),
+        fail_on_error("Failed to load data", DecodeError),
+    ):
+        text = _read_input(context, path)
+    warnings: list[str] = []
+    with fail_on_error("Failed to decode config entry input", BadEntry):
+        entry = parse_entry(text, warnings)
+    for warning in warnings:
+        context.print_error(warning)
+    return entry
 
 
 def _read_input(context: Context, name: str) -> str:
@@ -133,22 +159,58 @@ def run_list(context: Context, arguments: Sequence[str]) -> int:
     """Print the names of the entries of one kind."""
     kind = _required_flag(context, "kind")
     error_prefix = f'Error listing config entries for kind "{kind}"'
-    entries = read_listing(context, error_prefix, call(ConfigEntries.all, kind), admin_client(context)) or []
+    api = admin_client(context)
+    if context.text("filter"):
+        _require_support(api, "-filter", "entry_filter")
+    listing = call(ConfigEntries.all, kind).with_query({"filter": context.text("filter")})
+    entries = read_listing(context, error_prefix, listing, api) or []
     if context.wants_json():
         context.print_json(entries)
         return 0
     for entry in entries:
-        context.print_line(entry["Name"])
+        context.print_line(entry.get("Name", kind))  # the `mesh` entry has no name of its own
     return 0
 
 
 def run_delete(context: Context, arguments: Sequence[str]) -> int:
     """Delete one entry. A missing entry is not an error."""
-    kind = _required_flag(context, "kind")
-    name = _required_flag(context, "name")
-    admin_client(context).perform(f"Error deleting config entry {kind}/{name}", call(ConfigEntries.delete, kind, name))
+    kind, name = _entry_to_delete(context)
+    index = context.number("modify-index")
+    if context.on("cas") and not index:
+        return context.print_error("Must specify a -modify-index greater than 0 with -cas")
+    if index and not context.on("cas"):
+        return context.print_error("Cannot specify -modify-index without -cas")
+    api = admin_client(context)
+    if index:
+        _require_support(api, "-cas", "config_delete_cas")
+    delete = call(ConfigEntries.delete, kind, name).with_query({"cas": index or None})
+    was_deleted = api.perform(f"Error deleting config entry {kind}/{name}", delete)
+    if index and not was_deleted:
+        return context.print_error(f"Config entry not deleted: {kind}/{name}")
     context.print_line(f"Config entry deleted: {kind}/{name}")
     return 0
+
+
+def _entry_to_delete(context: Context) -> tuple[str, str]:
+    """Return the kind and name that the flags select. Raises Failure."""
+    if not context.text("filename"):
+        return _required_flag(context, "kind"), _required_flag(context, "name")
+    if context.text("kind") or context.text("name"):
+        raise Failure("filename can't be used with kind or name")
+    entry = _load_entry(context, context.text("filename"))
+    if not entry["Name"] and entry["Kind"] == PROXY_DEFAULTS:
+        return PROXY_DEFAULTS, PROXY_GLOBAL
+    if not entry["Name"]:
+        raise Failure(f"The config entry in {context.text('filename')} has no Name")
+    return entry["Kind"], str(entry["Name"])
+
+
+def _require_support(api: API, flag: str, row: str) -> None:
+    """Raise Failure if the agent lacks a row of `Presented`, and would therefore silently ignore a flag."""
+    with fail_on_error("Error querying Consul agent", APIError):
+        presented = presented_by(api)
+    if not getattr(presented, row):
+        raise Failure(f"{flag} needs an agent with present_version {first_version_with(row)} or later.")
 
 
 def _required_flag(context: Context, flag: str) -> str:
@@ -159,6 +221,7 @@ def _required_flag(context: Context, flag: str) -> str:
 
 KIND_FLAG = Flag("kind", "string", "Kind of the config entry.")
 NAME_FLAG = Flag("name", "string", "Name of the config entry.")
+MODIFY_INDEX_FLAG = Flag("modify-index", "uint", "Modify index that -cas compares against.", 0)
 WRITE = Command(
     "consul config write [options] <configuration>",
     "Creates or replaces a central configuration entry. The argument is a file in HCL or JSON, or - for standard "
@@ -171,7 +234,7 @@ WRITE = Command(
             "bool",
             "Write only if the entry's index is still -modify-index. With 0, write only if the entry does not exist.",
         ),
-        Flag("modify-index", "uint", "Modify index that -cas compares against.", 0),
+        MODIFY_INDEX_FLAG,
     ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
@@ -186,13 +249,25 @@ LIST = Command(
     "consul config list [options] -kind <config kind>",
     "Lists the names of the central configuration entries of a kind.",
     run_list,
-    (ADMIN_DATA_DIR_FLAG, FORMAT_FLAG, KIND_FLAG),
+    (
+        ADMIN_DATA_DIR_FLAG,
+        Flag("filter", "string", "List only the service-defaults entries that match this expression."),
+        FORMAT_FLAG,
+        KIND_FLAG,
+    ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
-    "consul config delete [options] -kind <config kind> -name <config name>",
+    "consul config delete [options] (-kind <config kind> -name <config name> | -filename <file>)",
     "Deletes a central configuration entry.",
     run_delete,
-    (ADMIN_DATA_DIR_FLAG, KIND_FLAG, NAME_FLAG),
+    (
+        ADMIN_DATA_DIR_FLAG,
+        Flag("cas", "bool", "Delete only if the entry's index is still -modify-index."),
+        Flag("filename", "string", "File with the entry to delete, as for `config write`.", shown="path"),
+        KIND_FLAG,
+        MODIFY_INDEX_FLAG,
+        NAME_FLAG,
+    ),
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
