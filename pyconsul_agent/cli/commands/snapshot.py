@@ -434,7 +434,8 @@ DECRYPT = Command(
 )
 INSPECT = Command(
     "consul snapshot inspect [options] FILE",
-    "Shows the contents of the snapshot FILE. Does not need a server.",
+    "Shows the contents of the snapshot FILE, which may also be a state.bin in a server's data directory. "
+    "Does not need a server.",
     run_inspect,
     (
         BACKUP_KEY_FILE_FLAG,

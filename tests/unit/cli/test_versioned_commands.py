@@ -1,14 +1,17 @@
 """Commands and flags that came after Consul 1.10, against an agent in this process."""
 
+import hashlib
 import json
 import signal
 import socket
 import sys
+import tarfile
 
 import pytest
 
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
+from pyconsul_agent.wire.snapshot import Checksums, decode_meta, encode_meta
 from tests.unit.cli.golden_support import CLOSED, server
 from tests.unit.cli.snapshot_support import SNAP_B
 from tests.unit.cli.versioned_support import consul
@@ -66,6 +69,23 @@ def test_snapshot_decode_prints_records_and_rejects_damage(tmp_path):
     assert consul(CLOSED, "snapshot", "decode", tmp_path / "cut")[:2] == (1, "")
 
 
+def test_snapshot_inspect_reads_and_verifies_a_raft_state_file(tmp_path):
+    with tarfile.open(SNAP_B) as archive:
+        meta, _ = decode_meta(archive.extractfile("meta.json").read())
+        state = archive.extractfile("state.bin").read()
+    expected = consul(CLOSED, "snapshot", "inspect", SNAP_B)
+
+    def inspect(content):
+        (tmp_path / "state.bin").write_bytes(content)
+        return consul(CLOSED, "snapshot", "inspect", tmp_path / "state.bin")
+
+    assert inspect(SNAP_B.read_bytes()) == expected, "an archive may have any name"
+    assert "meta.json" in inspect(state)[2]
+    (tmp_path / "meta.json").write_bytes(encode_meta(meta, Checksums(sha256=hashlib.sha256(state).digest())))
+    assert inspect(state) == expected
+    assert "is damaged" in inspect(state[:-1])[2]
+
+
 def test_ports_are_reported_open_or_closed(address):
     host, _, port = address.rpartition(":")
     with socket.socket() as unused_socket:
@@ -118,3 +138,12 @@ def test_multi_datacenter_usage_includes_totals(address):
 def test_invalid_flag_value_exits_1_without_contacting_agent(words, text):
     code, out, err = consul(CLOSED, *words.split())
     assert (code, out) == (1, "") and text in err
+
+
+@pytest.mark.parametrize(("version", "expected_code"), [("", 0), ("latest", 1)])
+def test_envoy_bootstrap_without_a_grpc_port_fails_only_with_latest(version, expected_code):
+    service = {"name": "web", "connect": {"sidecar_service": {}}}
+    with Agent(present_version=version, services=[service], ports={"grpc": -1, "grpc_tls": -1}) as agent:
+        code, _, err = consul(str(agent.http), "connect", "envoy", "-bootstrap", "-sidecar-for=web")
+    assert code == expected_code
+    assert "the agent has no gRPC port" in err
