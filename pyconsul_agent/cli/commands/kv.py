@@ -48,11 +48,14 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         return context.print_error("Error! Missing KEY argument")
     if context.on("expiry"):
         return _show_expiries(context, key)
-    if context.on("keys"):
-        read: Call[Any] = call(read_names, key, context.text("separator"), {})
+    api = context.api()
+    lists_all_names = context.on("keys") and context.on("recurse") and _recurses_into_names(context, api)
+    shows_only_names = context.on("keys") and not (lists_all_names and context.on("detailed"))
+    if shows_only_names:
+        separator = "" if lists_all_names else context.text("separator")
+        read: Call[Any] = call(read_names, key, separator, {})
     else:
         read = call(read_tree, key, {}) if is_listing else call(read_key, key, {})
-    api = context.api()
     as_json = context.wants_json()
     try:
         reply = api.reply(read)
@@ -61,9 +64,11 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
         from pyconsul_agent.cli.key_errors import key_error
 
         return context.print_error(f"Error querying Consul agent: {key_error(api, error.status, str(error))}")
+    if context.on("keys") and not shows_only_names:
+        rows = [{name: value for name, value in row.items() if name != "Value"} for row in rows]
     if as_json and (is_listing or rows):
         context.print_json(rows if is_listing else rows[0])
-    elif context.on("keys"):
+    elif shows_only_names:
         for name in rows:
             context.print_line(name)
     elif context.on("recurse"):
@@ -77,6 +82,23 @@ def run_get(context: Context, arguments: Sequence[str]) -> int:
     if is_listing:
         _warn_of_hidden_keys(context, api, key, reply)
     return 0
+
+
+def _recurses_into_names(context: Context, api: API) -> bool:
+    """Return whether -keys honors -recurse with this agent, and print a hint if it does not."""
+    from pyconsul_agent.cli.agent_version import presented_by
+
+    try:
+        if presented_by(api).recursive_key_names:
+            return True
+    except APIError as error:  # a proxy in front of the agent may allow only /v1/kv
+        context.print_error(f"Warning: cannot read the agent's version: {error}")
+    if context.text("separator"):
+        context.print_error(
+            'Hint: -keys lists only one level, even with -recurse. To list every key, add -separator="", '
+            'or give the agent present_version = "latest".'
+        )
+    return False
 
 
 def _show_expiries(context: Context, key: str) -> int:
@@ -161,8 +183,9 @@ def _format_details(context: Context, pair: Pair) -> str:
         ("LockIndex", str(pair["LockIndex"])),
         ("ModifyIndex", str(pair["ModifyIndex"])),
         ("Session", str(pair.get("Session") or "-")),
-        ("Value", _format_value(context, pair)),
     ]
+    if not context.on("keys"):
+        rows.append(("Value", _format_value(context, pair)))
     return f"{align_to_tab_stops(rows)}\n"
 
 

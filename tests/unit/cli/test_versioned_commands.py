@@ -147,3 +147,25 @@ def test_envoy_bootstrap_without_a_grpc_port_fails_only_with_latest(version, exp
         code, _, err = consul(str(agent.http), "connect", "envoy", "-bootstrap", "-sidecar-for=web")
     assert code == expected_code
     assert "the agent has no gRPC port" in err
+
+
+@pytest.mark.parametrize("version", ["", "1.22", "latest"])
+def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to(version):
+    with Agent(present_version=version) as agent:
+
+        def get_keys(*flags):
+            return consul(str(agent.http), "kv", "get", "-keys", *flags, "shop/")
+
+        consul(str(agent.http), "kv", "put", "shop/db/host", "secret")
+        assert get_keys() == (0, "shop/db/\n", "")
+        assert get_keys("-recurse", "-separator=") == (0, "shop/db/host\n", "")
+        code, out, err = get_keys("-recurse")
+        if version != "latest":
+            assert (code, out) == (0, "shop/db/\n")
+            assert 'add -separator=""' in err
+            return
+        assert (code, out, err) == (0, "shop/db/host\n", "")
+        for output_format in ("pretty", "json"):
+            details = get_keys("-recurse", "-detailed", f"-format={output_format}")[1]
+            assert "shop/db/host" in details and "ModifyIndex" in details
+            assert "Value" not in details
