@@ -184,8 +184,9 @@ def _format_details(context: Context, pair: Pair) -> str:
         ("ModifyIndex", str(pair["ModifyIndex"])),
         ("Session", str(pair.get("Session") or "-")),
     ]
-    if not context.on("keys"):
-        rows.append(("Value", _format_value(context, pair)))
+    if context.on("keys"):
+        return f"{align_to_tab_stops(rows)}\n\n"  # Consul leaves the value's line empty
+    rows.append(("Value", _format_value(context, pair)))
     return f"{align_to_tab_stops(rows)}\n"
 
 
