@@ -258,7 +258,7 @@ LIST = Command(
     shared_flags=(CONNECTION, SERVERS, NAMESPACE),
 )
 DELETE = Command(
-    "consul config delete [options] (-kind <config kind> -name <config name> | -filename <file>)",
+    "consul config delete [options] (-kind KIND -name NAME | -filename FILE)",
     "Deletes a central configuration entry.",
     run_delete,
     (
