@@ -122,6 +122,21 @@ def decode_meta(data: bytes) -> tuple[SnapshotMeta, Checksums]:
     return meta, Checksums(_base64_field(document, "CRC"), _base64_field(document, "SHA256"))
 
 
+def is_state_intact(meta: SnapshotMeta, checksums: Checksums, chunks: Iterable[bytes]) -> bool:
+    """Return whether a stored `state.bin` has the size and the checksum that its `meta.json` gives."""
+    size, crc, digest = 0, 0, hashlib.sha256()
+    for chunk in chunks:
+        size += len(chunk)
+        digest.update(chunk)
+        if not checksums.sha256:
+            crc = crc64(chunk, crc)
+    if size != meta.size:
+        return False
+    if checksums.sha256:
+        return checksums.sha256 == digest.digest()
+    return checksums.crc64 == crc.to_bytes(8, "big")
+
+
 def _decode_configuration(document: dict[str, Any]) -> Configuration:
     raw_configuration = document.get("Configuration")
     rows = (raw_configuration.get("Servers") if isinstance(raw_configuration, dict) else None) or []

@@ -21,7 +21,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, StorageError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import SnapshotMeta
-from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, crc64, decode_meta, encode_meta
+from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, decode_meta, encode_meta, is_state_intact
 
 SNAPSHOTS_RETAINED = 2
 CHUNK_BYTES = 256 * 1024
@@ -204,7 +204,18 @@ class SnapshotFiles:
 
     def _verify_snapshot(self, name: str) -> SnapshotMeta:
         """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
-        meta = verify_snapshot(os.path.join(self._directory, name))
+        path = os.path.join(self._directory, name)
+        with _storage_errors(f"read {name}"):
+            with open(os.path.join(path, "meta.json"), "rb") as file:
+                text = file.read(META_BYTES_MAX + 1)
+            try:
+                meta, checksums = decode_meta(text)
+            except DecodeError as error:
+                raise StorageError(f"raft snapshots: {name}: {error}") from error
+            with open(os.path.join(path, "state.bin"), "rb") as file:
+                is_intact = is_state_intact(meta, checksums, iter(lambda: file.read(CHUNK_BYTES), b""))
+        if not is_intact:
+            raise StorageError(f"raft snapshots: {name} is damaged")
         return replace(meta, id=name)
 
     def _prune(self) -> None:
@@ -337,30 +348,6 @@ class FileSource:
     async def close(self) -> None:
         """Close the snapshot's file."""
         self._file.close()
-
-
-def verify_snapshot(path: str) -> SnapshotMeta:
-    """Verify the snapshot in a directory, and return its metadata. Blocks. Raises StorageError."""
-    name = os.path.basename(path)
-    with _storage_errors(f"read {name}"):
-        with open(os.path.join(path, "meta.json"), "rb") as file:
-            text = file.read(META_BYTES_MAX + 1)
-        try:
-            meta, checksums = decode_meta(text)
-        except DecodeError as error:
-            raise StorageError(f"raft snapshots: {name}: {error}") from error
-        size, crc, digest = 0, 0, hashlib.sha256()
-        with open(os.path.join(path, "state.bin"), "rb") as file:
-            while chunk := file.read(CHUNK_BYTES):
-                size += len(chunk)
-                digest.update(chunk)
-                if not checksums.sha256:
-                    crc = crc64(chunk, crc)
-    stored_checksum = checksums.sha256 or checksums.crc64
-    checksum = digest.digest() if checksums.sha256 else crc.to_bytes(8, "big")
-    if size != meta.size or checksum != stored_checksum:
-        raise StorageError(f"raft snapshots: {name} is damaged")
-    return meta
 
 
 def _coalesce(chunks: Iterable[bytes]) -> Iterator[bytes]:
