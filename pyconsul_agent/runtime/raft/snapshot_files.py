@@ -21,7 +21,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, StorageError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import SnapshotMeta
-from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, crc64, decode_meta, encode_meta
+from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, decode_meta, encode_meta, is_state_intact
 
 SNAPSHOTS_RETAINED = 2
 CHUNK_BYTES = 256 * 1024
@@ -212,18 +212,9 @@ class SnapshotFiles:
                 meta, checksums = decode_meta(text)
             except DecodeError as error:
                 raise StorageError(f"raft snapshots: {name}: {error}") from error
-            size, crc, digest = 0, 0, hashlib.sha256()
             with open(os.path.join(path, "state.bin"), "rb") as file:
-                while chunk := file.read(CHUNK_BYTES):
-                    size += len(chunk)
-                    digest.update(chunk)
-                    if not checksums.sha256:
-                        crc = crc64(chunk, crc)
-        if checksums.sha256:
-            is_intact = checksums.sha256 == digest.digest()
-        else:
-            is_intact = checksums.crc64 == crc.to_bytes(8, "big")
-        if size != meta.size or not is_intact:
+                is_intact = is_state_intact(meta, checksums, iter(lambda: file.read(CHUNK_BYTES), b""))
+        if not is_intact:
             raise StorageError(f"raft snapshots: {name} is damaged")
         return replace(meta, id=name)
 
