@@ -333,7 +333,7 @@ class Reconciler:
     # --- left -------------------------------------------------------------------------------------------------
 
     async def _handle_left_member(self, member: Member, kind: MemberEventKind) -> None:
-        if member.name == self._own_name:
+        if fold(member.name) == fold(self._own_name):
             self._log.warn("deregistering self should be done by follower", name=member.name)
             return
         server = parse_server(member)

@@ -396,3 +396,10 @@ def test_session_being_destroyed_cannot_be_renewed():
         return answers, timers.expiring
 
     assert run(main()) == ([True, False, True], set())
+
+
+def test_leader_does_not_remove_itself_under_another_letter_case():
+    membership = Membership(LEADER)
+    under_test = reconciler(membership)
+    run(under_test.reconcile_member(member("ME", MemberStatus.LEFT, "id-1")))
+    assert membership.removed == []
