@@ -152,7 +152,7 @@ MUTANTS = (
     Mutant("looked_for_only_where_it_was", "serf/search.py", "server.address for server in self._servers.values() if server.address not in", "server.address for server in missing if server.address not in", "moves"),
     Mutant("exchanged_address_taken_for_another_server", "server/leader/reconcile.py", "        if addresses:\n", "        if False:\n", "moves"),
     Mutant("renamed_agent_refused_for_its_former_self", "serf/consul.py", "reason = None if is_failed else self._id_conflict", "reason = self._id_conflict", "moves"),
-    Mutant("replaced_node_keeps_its_name", "server/leader/reconcile.py", "if node is not None and identity and node.id and node.id != identity:", "if False:", "moves"),
+    Mutant("replaced_node_keeps_its_name", "server/leader/reconcile.py", "if node is not None and is_takeover:", "if False:", "moves"),
     Mutant("name_of_the_dead_kept", "swim/members.py", "        if existing.state == NodeState.DEAD:\n            return True\n        if existing.state == NodeState.SUSPECT and", "        if existing.state != NodeState.ALIVE and", "gossip"),
     Mutant("local_network_answers_anybody", "wire/server_search.py", "if hmac.compare_digest(expected, proofs[start : start + PROOF_BYTES]):", "if expected:", "question"),
     Mutant("answer_without_proof_believed", "wire/server_search.py", "if not any(hmac.compare_digest", "if False and not any(hmac.compare_digest", "question"),

@@ -241,7 +241,7 @@ class Reconciler:
         )
         if is_takeover and supports(member, Capability.SYNC_REQUESTS):
             # The node still has its predecessor's services. Its agent was refused until now, and is backing off.
-            self._returning.request_report(member)
+            _ = self._returning.request_report(member)
 
     def _claim_id(self, member: Member, server: ServerInfo) -> None:
         """Claim the server's ID. Raises ConsulError if another live server has it (a copied data directory)."""

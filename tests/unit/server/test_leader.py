@@ -402,4 +402,4 @@ def test_leader_does_not_remove_itself_under_another_letter_case():
     membership = Membership(LEADER)
     under_test = reconciler(membership)
     run(under_test.reconcile_member(member("ME", MemberStatus.LEFT, "id-1")))
-    assert membership.removed == []
+    assert membership.changes == []
