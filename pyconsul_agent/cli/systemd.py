@@ -9,6 +9,7 @@ import os
 import re
 import signal
 import subprocess
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -30,6 +31,8 @@ GENERATED_MARKER = (
     "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
 )
 """The first line of a generated unit. Do not reword it: after a rollback, the earlier release must recognize it."""
+STOP_TIMEOUT_S = 20.0
+STOP_POLL_S = 0.05
 LOG_LINES_MAX = 200
 ERROR_LINE_PATTERNS = (
     "^==> (?!Starting|Consul agent|Log data|WARNING|Joining)",
@@ -258,10 +261,26 @@ def restart() -> None:
     The signal is sent here too, because systemd before 244 and units from release 0.3.0 lack `RestartKillSignal`. That
     release has no handler for it: it exits immediately, as in a crash, and so does not leave either.
     """
+    _signal_restart()
+    run_program("systemctl", "restart", "--no-block", UNIT)
+
+
+def stop_for_restart() -> None:
+    """Stop a running agent without making it leave its cluster, and wait for its exit. Raises Failure."""
+    pid = _signal_restart()
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    while pid and state().pid == pid:
+        if time.monotonic() >= deadline:
+            run_program("systemctl", "stop", UNIT)
+            return
+        time.sleep(STOP_POLL_S)
+
+
+def _signal_restart() -> int:
     if pid := state().pid:
         with suppress(ProcessLookupError):
             os.kill(pid, signal.SIGUSR2)
-    run_program("systemctl", "restart", "--no-block", UNIT)
+    return pid
 
 
 def last_error_line(invocation: str) -> str:

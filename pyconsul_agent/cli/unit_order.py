@@ -38,13 +38,21 @@ def fit_to_machine(unit: systemd.Unit) -> systemd.Unit:
 
 
 def update_alias(unit_text: str) -> None:
-    """Create or delete the alias's link, as the unit says. `systemctl enable` would also enable a disabled unit."""
+    """Create or delete the alias's link, as the unit says. Creating it stops the agent. Raises Failure.
+
+    If another unit names consul.service, systemd has an inactive placeholder for it. At the next reload, the saved
+    state of that placeholder can overwrite the agent's. systemd would then start a second agent next to a running one.
+    """
     link = _alias_link()
-    if systemd.ALIAS_LINE not in unit_text.splitlines():
-        if _is_own_link(link):
-            link.unlink()
-    elif not os.path.lexists(link):
-        link.symlink_to(systemd.UNIT_FILE)
+    is_wanted = systemd.ALIAS_LINE in unit_text.splitlines()
+    if is_wanted and not os.path.lexists(link):
+        systemd.stop_for_restart()
+        link.symlink_to(systemd.UNIT_FILE)  # `systemctl enable` would also enable a disabled unit
+    elif not is_wanted and _is_own_link(link):
+        link.unlink()
+    else:
+        return
+    systemd.run_program("systemctl", "daemon-reload")
 
 
 def _earlier_units() -> set[str]:

@@ -328,13 +328,15 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
     old_state = systemd.state()
     has_restarted = False
     try:
-        _write_unit(context, unit_order.fit_to_machine(unit).text())
+        text = unit_order.fit_to_machine(unit).text()
+        _write_unit(context, text)
         run_program("systemctl", "daemon-reload")
         if f"path={unit.program[0]} " not in systemd.unit_property("ExecStart"):
             raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
+        has_restarted = old_state.is_wanted
+        unit_order.update_alias(text)
         if not old_state.is_wanted:
             return None
-        has_restarted = True
         systemd.restart()
         return _wait_until_healthy(context, options, old_state.invocation)
     except (Failure, KeyboardInterrupt) as error:
@@ -354,8 +356,9 @@ def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previ
         if text != previous_text:
             _write_unit(context, text)
         run_program("systemctl", "daemon-reload")
+        unit_order.update_alias(text)
         run_program("systemctl", "enable", UNIT)
-        if text == previous_text and old_state.is_running and not _needed_token(options):
+        if text == previous_text and systemd.state().is_running and not _needed_token(options):
             return _wait_until_healthy(context, options, None)
         systemd.restart()
         return _wait_until_healthy(context, options, old_state.invocation)
@@ -411,7 +414,6 @@ def _wait_until_healthy(context: Context, options: Options, old_invocation: str 
 
 def _write_unit(context: Context, text: str) -> None:
     context.make_env().files.write_atomic(str(systemd.UNIT_FILE), text.encode(), mode=0o644)
-    unit_order.update_alias(text)
 
 
 def _restore_unit(context: Context, previous_text: str, *, restart: bool) -> None:
@@ -424,6 +426,7 @@ def _restore_unit(context: Context, previous_text: str, *, restart: bool) -> Non
         _write_unit(context, previous_text)
     run_program("systemctl", "daemon-reload")
     if restart:
+        unit_order.update_alias(previous_text)
         systemd.restart()
 
 

@@ -290,3 +290,18 @@ def test_unit_forms_no_ordering_cycle(system):
     assert run()[0] == 0
     assert "\nBefore=nomad.service patroni.service\n" in systemd.UNIT_FILE.read_text()
     assert "Alias=" not in systemd.UNIT_FILE.read_text()
+
+
+def test_alias_is_added_only_while_the_agent_is_stopped(system, monkeypatch):
+    link = systemd.UNIT_FILE.with_name("consul.service")
+    links_at_signal = []
+
+    def exit_on_signal(pid, number):
+        links_at_signal.append(link.is_symlink())
+        system.state = "inactive dead"
+
+    assert run()[0] == 0
+    link.unlink()
+    monkeypatch.setattr("os.kill", exit_on_signal)
+    assert run()[0] == 0
+    assert (links_at_signal, link.is_symlink(), system.state) == ([False], True, "active running")
