@@ -6,6 +6,7 @@ from datetime import datetime
 
 import pytest
 
+from tests.integration.machines_support import create_machines
 from tests.integration.patch_day_support import create_site, errors_of, log_of, longest_delay_s, results_of
 from tests.support.waiting import wait_for
 
@@ -67,3 +68,24 @@ def test_reboots_cause_no_error_dead_instance_or_alert():
         received = log_of(site.outside, "receiver")
         print(received.replace("heartbeat\n", ""))
         assert "CRITICAL" not in received
+
+
+def test_install_orders_the_unit_around_a_drop_in_and_frees_consuls_name():
+    drop_in = "/etc/systemd/system/pyconsul.service.d/vault.conf"
+    install = "pyconsul install -server -bootstrap"
+    with create_machines(1) as (machine,):
+        for name, order in (("vault", ""), ("application", "After=consul.service")):
+            machine.write(f"/etc/systemd/system/{name}.service", f"[Unit]\n{order}\n[Service]\nExecStart=sleep 1d\n")
+        machine.ok("systemctl start vault application; mkdir /etc/systemd/system/consul.service.d")
+        machine.ok(install)
+        assert "application.service" not in machine.shown("Before")
+
+        machine.ok(f"rmdir /etc/systemd/system/consul.service.d; {install}")
+        assert {"application.service", "vault.service"} <= set(machine.shown("Before").split())
+        assert "left-over" not in machine.ok("journalctl -u pyconsul")
+
+        machine.ok(f"mkdir -p $(dirname {drop_in}); printf '[Unit]\\nAfter=vault.service' > {drop_in}; {install}")
+        assert "application.service" in machine.shown("Before")
+        assert "vault.service" not in machine.shown("Before")
+
+        machine.ok("pyconsul install -remove; test ! -L /etc/systemd/system/consul.service")

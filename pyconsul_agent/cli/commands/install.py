@@ -6,7 +6,6 @@ into files there that only the service can read. Both are deleted when the comma
 
 from __future__ import annotations
 
-import dataclasses
 import os
 import pwd
 import shutil
@@ -328,9 +327,7 @@ def replace_unit(context: Context, options: Options, unit: systemd.Unit) -> Outc
     old_state = systemd.state()
     has_restarted = False
     try:
-        text = unit_order.fit_to_machine(unit).text()
-        _write_unit(context, text)
-        run_program("systemctl", "daemon-reload")
+        text = _load_fitted_unit(context, unit, old_unit_text)
         if f"path={unit.program[0]} " not in systemd.unit_property("ExecStart"):
             raise Failure(f"Error: a drop-in overrides ExecStart: remove that line with `systemctl edit {NAME}`")
         has_restarted = old_state.is_wanted
@@ -349,13 +346,7 @@ def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previ
     """Start the unit unless it is already running unchanged, and wait. If the agent fails, restore the earlier unit."""
     old_state = systemd.state()
     try:
-        if not previous_text:  # systemd reads the operator's drop-ins only for a unit that exists
-            _write_unit(context, dataclasses.replace(unit, before=(), has_alias=False).text())
-        run_program("systemctl", "daemon-reload")
-        text = unit_order.fit_to_machine(unit).text()
-        if text != previous_text:
-            _write_unit(context, text)
-        run_program("systemctl", "daemon-reload")
+        text = _load_fitted_unit(context, unit, previous_text)
         unit_order.update_alias(text)
         run_program("systemctl", "enable", UNIT)
         if text == previous_text and systemd.state().is_running and not _needed_token(options):
@@ -368,6 +359,23 @@ def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previ
                 run_program("systemctl", "stop", UNIT)
             _restore_unit(context, previous_text, restart=old_state.is_wanted)
         raise
+
+
+def _load_fitted_unit(context: Context, unit: systemd.Unit, installed_text: str) -> str:
+    """Write and load the unit with the orderings that this machine allows, and return its text. Raises Failure.
+
+    That can take three rounds. systemd reads the operator's drop-ins only for a unit that exists, and a cycle through the
+    installed `Before=` looks like one through the alias until it is gone.
+    """
+    run_program("systemctl", "daemon-reload")
+    for _ in range(3):
+        text = unit_order.fit_to_machine(unit).text()
+        if text == installed_text:
+            break
+        _write_unit(context, text)
+        run_program("systemctl", "daemon-reload")
+        installed_text = text
+    return installed_text
 
 
 def _has_started_since(old_state: systemd.State) -> bool:
