@@ -465,7 +465,7 @@ class Agent:
     async def prepare_restart(self) -> None:
         """Finish with this machine's applications before `stop`, and tell the cluster that the agent will be back."""
         self._registry.is_restarting = True
-        await self._restart.begin()
+        await self._restart.begin(self._registry.saved_statuses)
 
     async def stop(self, *, silently: bool = False) -> None:
         """Stop all components in order and release their resources. Idempotent.

@@ -6,6 +6,7 @@ import asyncio
 import json
 from contextlib import suppress
 
+from pyconsul_agent.agent.checks.saved_statuses import SavedStatuses
 from pyconsul_agent.agent.persist import read_boot_id
 from pyconsul_agent.app import factories
 from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR
@@ -14,7 +15,7 @@ from pyconsul_agent.env import systemd_notify
 from pyconsul_agent.env.base import Address, Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner, run_all
-from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
+from pyconsul_agent.env.timeouts import poll_until, sleep, timeout, timeout_at
 from pyconsul_agent.errors import NetTimeout, RPCError
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.transport import UNIX_SCHEME, HTTPServer
@@ -58,12 +59,14 @@ class PlannedRestart:
 
     # --- in the process that stops ------------------------------------------------------------------------------
 
-    async def begin(self) -> None:
+    async def begin(self, statuses: SavedStatuses) -> None:
         """Announce the restart, finish the applications' requests, and pass their sockets on."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + FINISH_S
         if self._options.data_dir:  # otherwise the next process is another node
-            await run_all([self._start_keeper(), self._write_record(), self._announce()])
+            # A restored status is not saved again, so a restart right after another waits for the first results.
+            first_results = poll_until(lambda: statuses.are_all_confirmed, loop.time() + PREPARE_S)
+            await run_all([self._start_keeper(), self._write_record(), self._announce(), first_results])
         await self._http.finish_requests(self._sockets, deadline)
         self._sockets.pause_datagrams()
         await self._dns.finish_queries(loop.time() + FINISH_DNS_S)

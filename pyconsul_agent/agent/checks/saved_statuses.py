@@ -100,6 +100,11 @@ class SavedStatuses:
         """Return whether a check has a restored status but no result of its own yet."""
         return identity in self._unconfirmed_statuses
 
+    @property
+    def are_all_confirmed(self) -> bool:
+        """Whether every restored status has been replaced by a result."""
+        return not self._unconfirmed_statuses
+
     # --- while the agent runs -----------------------------------------------------------------------------------
 
     def confirm(self, identity: str) -> None:

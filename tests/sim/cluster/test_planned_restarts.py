@@ -122,3 +122,18 @@ def test_wait_after_a_slow_start_without_a_leader_fails_at_the_deadline():
         assert (response.status, response.body) == (500, b"No cluster leader")
 
     run_example(scenario)
+
+
+def test_check_keeps_its_status_through_restarts_in_a_row():
+    async def scenario(run):
+        node = run.nodes["client1"]
+        check = {"Name": "port", "TCP": f"{run.nodes['server1'].ip}:8500", "Interval": "10s"}
+        await run.ask(node.name, "PUT", "/v1/agent/check/register", json.dumps(check).encode())
+        await asyncio.sleep(11)
+        session = await run.session(node.name, Checks=["port"])
+        for _ in range(6):
+            await node.stop(for_restart=True)
+            await start(run, node)
+        assert await run.json(node.name, f"/v1/session/info/{session}")
+
+    run_example(scenario)
