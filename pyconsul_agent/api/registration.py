@@ -237,6 +237,8 @@ class _RegistrationBase:
 
     async def _set_status(self, status: Status, output: str) -> None:
         self._status.set(status, output)
+        if self._is_failing and self._retries_at_start and self._workers is None:
+            return  # the next retry registers the service with this status
         if self._pid == os.getpid() and self._last_credentials != self._connection_headers():
             # Otherwise the agent would write the status to the catalog with the old token. If that token has been
             # deleted, Consul does not try again until its next full sync, a minute or more later.

@@ -42,3 +42,12 @@ def test_rejected_definition_is_not_retried(consul):
 def test_denied_token_is_not_retried(consul):
     with sync.Consul(consul.url) as client, pytest.raises(PermissionDenied), client.registered("worker", retry=True):
         pass
+
+
+@pytest.mark.gate
+def test_status_that_is_set_before_the_agent_starts_is_registered(consul):
+    consul.kill()
+    with sync.Consul(consul.url) as client, client.registered("worker", retry=True) as registration:
+        registration.set_status("warning", "warming up")
+        consul.restart()
+        wait_for(lambda: "warming up" in str(client.agent.checks()), "the status")
