@@ -364,7 +364,7 @@ def _activate_unit(context: Context, options: Options, unit: systemd.Unit, previ
 def _load_fitted_unit(context: Context, unit: systemd.Unit, installed_text: str) -> str:
     """Write and load the unit with the orderings that this machine allows, and return its text. Raises Failure.
 
-    That can take three rounds. systemd reads the operator's drop-ins only for a unit that exists, and a cycle through the
+    That can take three rounds. systemd reads drop-ins only for a unit that exists, and a cycle through the
     installed `Before=` looks like one through the alias until it is gone.
     """
     run_program("systemctl", "daemon-reload")
