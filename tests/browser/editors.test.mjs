@@ -2,6 +2,8 @@
 
 import assert from "node:assert/strict";
 import { generateKeyPairSync } from "node:crypto";
+import { readFile } from "node:fs/promises";
+import { test } from "node:test";
 import { ask, browse, guarded, save, secured, settled, until, visit } from "./browser.mjs";
 import { button, manage, storedAt, testEditor } from "./editors.mjs";
 
@@ -189,4 +191,13 @@ guarded("a policy's rules keep their Windows line endings", async (page) => {
   await page.getByLabel("Rules").fill('# none\nacl = "deny"\n');
   await button(page, "Save").click();
   await until(async () => (await manage(`acl/policy/${ID}`)).Rules === '# none\r\nacl = "deny"\r\n', "stored");
+});
+
+test("keeping my change of one source keeps their changes of the others", async () => {
+  const source = await readFile(new URL("../../pyconsul_agent/interfaces/http/ui/model/content.js", import.meta.url));
+  const { merged } = await import(`data:text/javascript;base64,${source.toString("base64")}`);
+  const [api, old] = ["api", "old"].map((Name) => ({ Name, Action: "allow" }));
+  const edited = { ...api, Description: "mine" };
+  const denied = { Name: "intruder", Action: "deny" };
+  assert.deepEqual(merged([api, old], [edited, old], [api, denied]), [edited, denied]);
 });

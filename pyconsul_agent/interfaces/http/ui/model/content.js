@@ -29,19 +29,35 @@ function areLinks(list = []) {
  */
 export function merged(base, mine, theirs) {
   if (isEqual(base, mine)) return theirs;
+  if (isEqual(base, theirs)) return mine;
   if (isObject(mine) && isObject(theirs ?? base)) {
     const names = Object.keys({ ...theirs, ...mine });
     return Object.fromEntries(names.map((name) => [name, merged(base?.[name], mine[name], theirs?.[name])]));
   }
-  return [base, mine, theirs].every(areLinks) ? mergedLinks(base, mine, theirs) : mine;
+  return [base, mine, theirs].every(areNamed) ? mergedByName(base, mine, theirs) : mine;
+}
+
+/** Identifies an item of a list, such as a policy, an identity or an intention's source. @param {any} item */
+function nameOf(item) {
+  const name = item?.ID ?? item?.Name ?? item?.ServiceName ?? item?.NodeName;
+  return name && `${item.Peer ?? ""}/${name}`;
+}
+
+/** Whether each item of a list has a name of its own. @param {any} list */
+function areNamed(list = []) {
+  return Array.isArray(list) && new Set(list.map(nameOf).filter(Boolean)).size === list.length;
 }
 
 /** @param {any[]} base @param {any[]} mine @param {any[]} theirs */
-function mergedLinks(base = [], mine = [], theirs = []) {
-  const [inBase, inMine, inTheirs] = [base, mine, theirs].map((links) => new Set(links.map(({ ID }) => ID)));
-  const kept = theirs.filter(({ ID }) => inMine.has(ID) || !inBase.has(ID));
-  const added = mine.filter(({ ID }) => !inBase.has(ID) && !inTheirs.has(ID));
-  return [...kept, ...added];
+function mergedByName(base = [], mine = [], theirs = []) {
+  const versions = [base, mine, theirs].map((list) => new Map(list.map((item) => [nameOf(item), item])));
+  const names = new Set([...theirs, ...mine].map(nameOf));
+  const items = [...names].map((name) => {
+    const [inBase, inMine, inTheirs] = versions.map((version) => version.get(name));
+    if (inMine && inTheirs) return merged(inBase, inMine, inTheirs);
+    return isEqual(inBase, inMine) ? inTheirs : inMine;
+  });
+  return items.filter(Boolean);
 }
 
 /** Returns a text of only those fields that differ from `other`. @param {any} content @param {any} other */
