@@ -90,6 +90,8 @@ class Session:
         self._events: list[Event] = []
         self._end_reason: str | None = None
         self._received_go_away = False
+        self.accepts_new_streams = True
+        """False after a go-away or the session's end, when the caller must reconnect."""
         self._sent_go_away = False
         # input
         self._partial_header = bytearray()
@@ -121,14 +123,6 @@ class Session:
         If false, it may become true later, unless the peer sent go-away or the session ended.
         """
         return self._end_reason is None and not self._received_go_away and len(self._opening_streams) < ACCEPT_BACKLOG
-
-    @property
-    def accepts_new_streams(self) -> bool:
-        """Whether new streams are possible.
-
-        False after go-away or the session's end, when the caller must reconnect.
-        """
-        return self._end_reason is None and not self._received_go_away
 
     @property
     def has_received_go_away(self) -> bool:
@@ -259,6 +253,7 @@ class Session:
         """End the session from this side."""
         if self._end_reason is None:
             self._end_reason = reason
+            self.accepts_new_streams = False
             self._streams.clear()
             self._opening_streams.clear()
             self._closing_streams.clear()
@@ -481,6 +476,7 @@ class Session:
             self.end(f"remote end went away with code {error_code}")
             return
         self._received_go_away = True
+        self.accepts_new_streams = False
         self._events.append(GoneAway())
 
     def _on_stream_frame(self, kind: int, flags: int, number: int, length: int) -> None:
