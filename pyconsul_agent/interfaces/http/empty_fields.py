@@ -7,6 +7,8 @@ from pyconsul_agent.structs.health import CheckServiceNode, NodeInfo
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.wire.go.gojson import Rendered, render
 
+EMPTY_QUERY_FIELDS = ("SamenessGroup", "Peer")
+
 
 def full_service_json(service: NodeService) -> Rendered:
     """Render a catalog service with its empty fields."""
@@ -39,7 +41,15 @@ def full_node_info_json(node: NodeInfo) -> Rendered:
 def full_query_json(query: PreparedQuery) -> Rendered:
     """Render a prepared query with its empty fields."""
     document = Rendered(render(query))
-    for name in ("SamenessGroup", "Peer"):
+    for name in EMPTY_QUERY_FIELDS:
         document["Service"].setdefault(name, "")
     document["Service"]["Failover"].setdefault("Targets", None)
     return document
+
+
+def drop_empty_query_fields(document: object) -> None:
+    """Remove the fields that `full_query_json` adds, so that a query can be written as it was read."""
+    service = document.get("Service") if isinstance(document, dict) else None
+    for name in EMPTY_QUERY_FIELDS:
+        if isinstance(service, dict) and service.get(name) == "":
+            del service[name]

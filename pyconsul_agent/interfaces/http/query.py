@@ -6,8 +6,8 @@ import ipaddress
 
 from pyconsul_agent.agent import cache
 from pyconsul_agent.errors import UnknownQuery
-from pyconsul_agent.interfaces.http.empty_fields import full_instance_json, full_query_json
-from pyconsul_agent.interfaces.http.handlers import CachingHandlers, decode_body, parse_parameter
+from pyconsul_agent.interfaces.http.empty_fields import drop_empty_query_fields, full_instance_json, full_query_json
+from pyconsul_agent.interfaces.http.handlers import DECODE_ERROR_PREFIX, CachingHandlers, parse_parameter
 from pyconsul_agent.interfaces.http.params import (
     Defaults,
     datacenter_read_request,
@@ -44,6 +44,7 @@ from pyconsul_agent.structs.requests import (
     QuerySource,
 )
 from pyconsul_agent.wire.go.gojson import Ordered
+from pyconsul_agent.wire.go.gojson_reader import decode, parse
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_int
 
 PREFIX = "/v1/query/"
@@ -80,7 +81,7 @@ class PreparedQueries(CachingHandlers):
 
     async def create(self, request: Request) -> Response:
         """Store a query; the response is its ID."""
-        reply = await self._apply(request, "create", decode_body(request, PreparedQuery))
+        reply = await self._apply(request, "create", _decode_query(request))
         return self._json(Ordered(ID=reply), request)
 
     async def dispatch_by_id(self, request: Request) -> Response:
@@ -110,7 +111,7 @@ class PreparedQueries(CachingHandlers):
 
     async def update(self, request: Request) -> Response:
         """Replace a query."""
-        await self._apply(request, "update", replace(decode_body(request, PreparedQuery), id=_query_id(request)))
+        await self._apply(request, "update", replace(_decode_query(request), id=_query_id(request)))
         return Response()
 
     async def delete(self, request: Request) -> Response:
@@ -199,6 +200,15 @@ def client_address(request: Request) -> str:
         except ValueError:
             continue
     return ""
+
+
+def _decode_query(request: Request) -> PreparedQuery:
+    try:
+        document = parse(request.body)
+        drop_empty_query_fields(document)
+        return decode(PreparedQuery, document)
+    except ValueError as error:
+        raise HTTPError(400, f"{DECODE_ERROR_PREFIX}: {error}") from None
 
 
 def _query_id(request: Request) -> str:

@@ -134,3 +134,15 @@ def test_subset_of_an_external_service_is_reached_through_its_gateway(version):
             assert endpoint["endpoint"]["address"]["socket_address"]["port_value"] == port
 
     simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_prepared_query_can_be_written_as_it_was_read(version):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        created = await api.ok("POST /v1/query", {"Name": "web", "Service": {"Service": "web"}})
+        (query,) = await api.ok(f"GET /v1/query/{created['ID']}")
+        await api.ok(f"PUT /v1/query/{created['ID']}", query | {"Name": "shop"})
+        assert [row["Name"] for row in await api.ok("GET /v1/query")] == ["shop"]
+
+    simulate(scenario)
