@@ -216,7 +216,7 @@ class ClientNode(LanMember):
         was_rate_limited = False
         try:
             call = self._blocking_queries.call(method, request)
-            if watches_leader(request) and self._needs_own_leader(method, request):
+            if method.is_read and watches_leader(request) and self._needs_own_leader(method, request):
                 call = self._router.leader_contact.guard(call)
             reply: ReplyT = await call
             has_failed = False
@@ -229,7 +229,7 @@ class ClientNode(LanMember):
 
     def _needs_own_leader(self, method: Method[RequestT, ReplyT], request: RequestT) -> bool:
         datacenter = getattr(request, "datacenter", "")
-        return method.is_read and method.where is Where.FORWARD and datacenter in ("", self._config.datacenter)
+        return method.where is Where.FORWARD and datacenter in ("", self._config.datacenter)
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         rpc_call = self.call(OPERATOR_RAFT_TRANSFER_LEADER, request)
