@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.app.process import HANGUP, TERMINATED, _run_until_stopped
+from pyconsul_agent.app.process import HANGUP, TERMINATED, _run_until_stopped, _Signals
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
@@ -258,17 +258,20 @@ def test_legacy_rpc_leave_stops_agent():
 
 def test_sighup_reloads_without_stopping():
     async def scenario(harness):
-        signals = asyncio.Queue()
-        run_task = asyncio.ensure_future(_run_until_stopped(harness.agent, signals, harness.logs, SystemdNotifier({})))
+        signals = _Signals(harness.logs.logger())
+        signals.note_started(harness.agent)
+        run_task = asyncio.ensure_future(
+            _run_until_stopped(harness.agent, signals.stops, harness.logs, SystemdNotifier({}))
+        )
         for broken in (True, False):
             harness.write("{" if broken else make_config(services=[]))
-            signals.put_nowait(HANGUP)
-            signals.put_nowait(HANGUP)
+            signals.receive(HANGUP)
+            signals.receive(HANGUP)
             await asyncio.sleep(1)
             assert ("web" in harness.agent.state.live_services()) is broken
         assert not run_task.done()
         harness.agent.options = SimpleNamespace(leave_on_terminate=False, skip_leave_on_interrupt=True)
-        signals.put_nowait(TERMINATED)
+        signals.receive(TERMINATED)
         assert await run_task == 1
 
     run(scenario)

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from conformance.cli.compare import with_advice
 from pyconsul_agent.cli.commands.agent import AGENT, FLAGS, build_options, sources_from_flags
 from pyconsul_agent.cli.flags import Flag, HelpRequested, UsageError, parse
 from pyconsul_agent.cli.main import main
@@ -98,7 +99,7 @@ VALIDATE = [
 
 @pytest.mark.parametrize("recorded", VALIDATE, ids=[r["name"] for r in VALIDATE])
 def test_validate_output_matches_consul(recorded):
-    assert run(recorded["argv"][1:]) == (recorded["exit"], recorded["stdout"], recorded["stderr"])
+    assert run(recorded["argv"][1:]) == (recorded["exit"], recorded["stdout"], with_advice(recorded["stderr"]))
 
 
 @pytest.mark.parametrize(
