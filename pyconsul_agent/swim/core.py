@@ -349,25 +349,26 @@ class Swim:
             self._prober.handle_tcp_ack(stream.sequence, message.sequence_number)
         else:
             reason = getattr(message, "error", f"unexpected {type(message).__name__}")
-            self._on_stream_lost(id, stream, f"remote error: {reason}")
+            self._on_stream_lost(id, stream, f"remote error: {reason}", now)
 
     def stream_failed(self, id: int, error: str, now: float, *, refused: bool = False) -> None:
         """Handle the failure of an `OpenStream`. `refused` means that the connection was refused."""
         stream = self._streams.close(id)
         if stream is None:
             return
-        self._on_stream_lost(id, stream, error)
+        self._on_stream_lost(id, stream, error, now)
         if refused:
             self._members.note_refused(stream.to, now)
             self._prober.handle_connection_refused(stream.sequence, now)
 
-    def _on_stream_lost(self, id: int, stream: OpenedStream, error: str) -> None:
+    def _on_stream_lost(self, id: int, stream: OpenedStream, error: str, now: float) -> None:
         if stream.purpose is StreamPurpose.PING:
             self._log(LogLevel.DEBUG, "Failed fallback TCP ping", node=stream.node, error=error)
         elif stream.join:
             self._effects.append(JoinFinished(id, stream.to, error))
         else:
-            self._log(LogLevel.ERROR, "Push/pull failed", node=stream.node, error=error)
+            level = LogLevel.DEBUG if self._members.is_in_grace(stream.node, now) else LogLevel.ERROR
+            self._log(level, "Push/pull failed", node=stream.node, error=error)
 
     # --- membership ---------------------------------------------------------------------------------------------
 

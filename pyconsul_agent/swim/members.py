@@ -125,6 +125,10 @@ class Membership:
         """Return whether any other member could receive a broadcast."""
         return any(not node.is_gone for node in self.nodes.values() if node.name != self.name)
 
+    def is_in_grace(self, name: str, now: float) -> bool:
+        """Return whether the member announced a restart, and is still expected back."""
+        return now < self._grace_ends_at.get(name, now)
+
     def choose(self, count: int, is_eligible: Callable[[Node], bool]) -> list[Node]:
         """Return up to `count` random other members for which `is_eligible` is true."""
         if len(self.ring) > SCAN_NODES_MAX:
