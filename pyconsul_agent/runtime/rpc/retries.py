@@ -18,6 +18,8 @@ RequestT = TypeVar("RequestT")
 
 BLOCKED_AFTER_S = 1.0
 """A blocking query that fails later than this had been accepted, and was waiting for a change."""
+NEGLIGIBLE_DELAY_S = 0.05
+"""An attempt that begins this early keeps the whole `wait`, so that its request need not be encoded again."""
 LOOKUP_METHODS = frozenset({HEALTH_SERVICE_NODES.name, CATALOG_NODE_SERVICES.name})
 LOOKUP_TIMEOUT_S = 2.0
 """After this time, a stale read by one of those methods is sent to another server.
@@ -81,7 +83,7 @@ class Retries(Generic[RequestT]):
         request = self._request
         if not isinstance(request, QueryOptions) or request.min_query_index <= 0:
             return request
-        if self._attempt_started_at - self._started_at < BLOCKED_AFTER_S:
+        if self._attempt_started_at - self._started_at < NEGLIGIBLE_DELAY_S:
             return request
         return with_wait(request, self._wait_ends_at() - self._attempt_started_at)
 
