@@ -48,7 +48,8 @@ def _run_and_remove_copy(plan: StartPlan, host: Host) -> int:
         with subprocess.Popen(plan.command) as child:  # noqa: S603 -- the container's own command
             for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, lambda caught, _: child.send_signal(caught))
-            return child.wait()
+            exit_code = child.wait()
+        return exit_code if exit_code >= 0 else 128 - exit_code  # as a shell reports a signal
     finally:
         _remove_local_config_copy(host)
 

@@ -424,6 +424,18 @@ def test_copy_of_environment_config_keeps_the_users_local_json(tmp_path):
     assert [path.name for path in tmp_path.iterdir()] == ["local.json"]
 
 
+@needs_proc
+def test_one_off_command_that_is_terminated_exits_with_143(tmp_path):
+    program = tmp_path / "pyconsul"
+    program.write_text("#!/bin/sh\nkill -TERM $$\n")
+    program.chmod(0o755)
+    variables = {"PATH": str(tmp_path), "CONSUL_LOCAL_CONFIG": "{}", "CONSUL_CONFIG_DIR": str(tmp_path)}
+    start = "import sys; from pyconsul_agent.cli.container.main import main; sys.exit(main(sys.argv[1:]))"
+    done = subprocess.run([sys.executable, "-c", start, "validate", tmp_path], env=os.environ | variables)
+    assert done.returncode == 143
+    assert list(tmp_path.iterdir()) == [program]
+
+
 def test_script_runs_unchanged_under_init():
     script = ["sh", "-c", "consul agent -dev"]
     assert command(*script, is_init=True) == ["pyconsul-init", "--script", *script]
