@@ -48,7 +48,7 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, IndexedNodeServices
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
 from pyconsul_agent.telemetry.net_meters import STALE_THRESHOLD_S, DNSMeter
-from pyconsul_agent.wire.dns import NXDOMAIN, CannotPack, Query, Record
+from pyconsul_agent.wire.dns import AAAA, HEADER_BYTES, NXDOMAIN, A, CannotPack, Query, Record
 from pyconsul_agent.wire.read_shortcuts import CachedReply
 
 QUESTIONS_MAX = 16
@@ -59,6 +59,8 @@ REPLY_BYTES_MAX = 512 * 1024
 """The largest RPC reply handled here. Larger ones go to the general path, which decodes them in slices."""
 INSTANCE_BYTES = 3072
 """The approximate memory of an instance with its node and its checks."""
+QUESTION_OFFSET = HEADER_BYTES - 2
+"""Where the question starts in a reply without its ID."""
 
 Send = Callable[[bytes], None]
 CallOutcome = bytes | RPCError | None
@@ -104,10 +106,34 @@ class _KnownLookup:
         self.replies: dict[Hashable, Reply] = {}
         self.size = len(cached_reply or b"") + INSTANCE_BYTES * len(instances or ())
 
+    def prepared_reply(self, query: Query) -> Reply | None:
+        """Return the builder of replies to this query, if there is one."""
+        if (reply := self.replies.get(_question_key(query))) is not None:
+            return reply
+        if query.question and (reply := self.replies.get(_question_key(query, any_case=True))) is not None:
+            return partial(_with_question, reply, query.question)
+        return None
 
-def _question_key(query: Query) -> Hashable:
-    """Return everything in a query that its reply depends on, except for the ID."""
-    return query.name, query.type, query.cls, query.flags, query.edns and (query.edns.udp_size, query.edns.ecs)
+
+def _question_key(query: Query, *, any_case: bool = False) -> Hashable:
+    """Return everything in a query that its reply depends on, except for the ID and, optionally, the letter case."""
+    name = (query.name or "").lower() if any_case else query.name
+    return name, any_case, query.type, query.cls, query.flags, query.edns and (query.edns.udp_size, query.edns.ecs)
+
+
+def _has_name_only_in_question(query: Query, source: ReplySource) -> bool:
+    """Return whether the replies to all spellings of this name differ only in their question.
+
+    Address records only point to the question. Other names are compressed against it only if their case matches.
+    """
+    if not isinstance(source, Instances) or source.asked.config.disable_compression:
+        return False
+    return query.type in (A, AAAA) and bool(query.question)
+
+
+def _with_question(build_reply: Reply, question: bytes) -> bytes:
+    reply = build_reply()
+    return reply[:QUESTION_OFFSET] + question + reply[QUESTION_OFFSET + len(question) :]
 
 
 class DNSShortcuts:
@@ -216,7 +242,7 @@ class DNSShortcuts:
                 return None
             lookup.reset(None, instances)
             lookup.cached_value = value
-        elif (build_reply := lookup.replies.get(_question_key(query))) is not None:
+        elif (build_reply := lookup.prepared_reply(query)) is not None:
             return build_reply()
         if (answer := self._answer_directly(lookup, query, value)) is None:
             return None
@@ -258,7 +284,7 @@ class DNSShortcuts:
         lookup = self._get_or_create_lookup(plan, query)
         if instances != lookup.instances:
             lookup.reset(None, instances)
-        elif (reply := lookup.replies.get(_question_key(query))) is not None:
+        elif (reply := lookup.prepared_reply(query)) is not None:
             return query.id.to_bytes(2, "big") + reply(), reply
         answer = self._direct_answers.service(query, plan.service, instances)
         return answer and (answer[0], self._prepare_replies(lookup, query, answer[1]) or answer[1])
@@ -318,7 +344,7 @@ class DNSShortcuts:
                 raise NeedsGeneralPath
             last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
             is_usable = last_contact is not None and last_contact <= self._last_contact_max
-            if is_usable and (build_reply := lookup.replies.get(_question_key(query))) is not None:
+            if is_usable and (build_reply := lookup.prepared_reply(query)) is not None:
                 return build_reply()
         assert lookup.call is not None, "the call was sent"
         result = decode_outcome(lookup.call[0], outcome)
@@ -349,10 +375,11 @@ class DNSShortcuts:
     def _prepare_replies(self, lookup: _KnownLookup, query: Query, source: ReplySource | None) -> Reply | None:
         """Keep a repeated lookup, and prepare the further replies to its question. Raises CannotPack."""
         self._cache_lookup(lookup)
-        question = _question_key(query)
         if source is None or len(lookup.replies) >= QUESTIONS_MAX:
             return None
-        will_repeat = lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS_MAX and (query.name or "").islower()
+        is_lower_case = (query.name or "").islower()
+        question = _question_key(query, any_case=not is_lower_case and _has_name_only_in_question(query, source))
+        will_repeat = lookup.is_repeated and len(lookup.replies) < EAGER_QUESTIONS_MAX and is_lower_case
         if not (self._known_lookups.admits(question) or will_repeat):
             return None
         # Pass the key, because the lookup itself would form a reference cycle.

@@ -49,10 +49,14 @@ def question(name, type_=dns.A):
     return dns.pack(dns.Message(7, dns.RD, (name, type_, dns.IN)))
 
 
+def in_random_case(draw, name):
+    return "".join(draw.choice([letter, letter.upper()]) for letter in name)
+
+
 def any_question(draw, name):
     name += draw.choice([".consul."] * 5 + [".dc1.consul.", ".dc1.consul.", ".other.", ".dc9.consul."])
     if draw.random() < 0.4:
-        name = "".join(draw.choice([letter, letter.upper()]) for letter in name)
+        name = in_random_case(draw, name)
     type_ = draw.choice([dns.A] * 4 + [dns.AAAA, dns.SRV] * 2 + [dns.ANY, dns.TXT, dns.MX])
     opt = dns.Record(".", dns.OPT, draw.choice([0, 0x8000]), (draw.choice(OPTIONS),), draw.choice([0, 512, 1232]))
     flags = draw.choice([0, dns.RD, dns.RD, dns.RD | dns.CD | dns.AD, dns.OPCODE_NOTIFY | dns.RD])
@@ -157,6 +161,33 @@ def test_common_queries_bypass_handlers_with_same_metrics(place, counted):
             assert counts and counted == counts
 
     example(scenario)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("place", ["follower", "client before follower"])
+@pytest.mark.parametrize("settings", [{}, {"use_cache": True}, {"disable_compression": True}], ids=str)
+def test_each_spelling_gets_the_response_of_the_general_path(place, settings, monkeypatch):
+    draw, soa = random.Random(1), resolve.soa
+    monkeypatch.setattr(resolve, "soa", lambda zone, config, now: soa(zone, config, 1))
+    for module in (direct, lookup, reply_cache):
+        monkeypatch.setattr(module, "random_indexes", lambda _, count, size: range(min(count, size)))
+    questions = [
+        question(in_random_case(draw, f"{name}.service") + draw.choice([".consul.", ".Consul."]), type_)
+        for name in ("one", "many", "none", "far") * 6
+        for type_ in (dns.A, dns.AAAA, dns.SRV)
+    ]
+
+    async def scenario(site):
+        await fill(site)
+        await site.restart(shortcuts=False)
+        expected = [await query_dns(site.place(place), data) for data in questions]
+        await site.restart(shortcuts=True)
+        assert [await query_dns(site.place(place), data) for data in questions] == expected
+        with patch.object(resolve, "service_answer", wraps=resolve.service_answer) as build_records:
+            assert await query_dns(site.place(place), question("ONE.SERVICE.CONSUL."))
+        assert build_records.called == ("disable_compression" in settings)
+
+    example(scenario, dns_config=settings)
 
 
 @pytest.mark.gate
