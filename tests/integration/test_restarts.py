@@ -4,6 +4,7 @@ The tests share one cluster, and build on each other in their order. `-s` shows 
 """
 
 import contextlib
+import json
 import subprocess
 import time
 
@@ -73,6 +74,17 @@ def test_upgrades_are_only_a_delay(site):
             machine.ok("""sed -i 's/^VERSION = .*/VERSION = "0.99.0"/' /srv/next/pyconsul_agent/version.py""")
             assert "to pyconsul 0.99.0" in machine.ok("pyconsul upgrade /srv/next")
             site.until_well()
+
+
+def test_scripts_do_not_outlive_a_killed_agent(site):
+    machine = site.client
+    watch = {"type": "nodes", "token": site.token, "args": ["sh", "-c", "echo $$ >> /tmp/handlers; exec sleep 1d"]}
+    machine.write("/etc/pyconsul.d/watch.json", json.dumps({"watches": [watch]}))
+    machine.ok("systemctl reload pyconsul")
+    handler = wait_for(lambda: machine.run("head -n 1 /tmp/handlers").stdout.strip(), "the handler starts")
+    machine.ok(f"rm /etc/pyconsul.d/watch.json; kill -0 {handler} && kill -KILL {machine.shown('MainPID')}")
+    wait_for(lambda: machine.run(f"kill -0 {handler}").returncode, "the handler ends")
+    site.until_well()
 
 
 @contextlib.contextmanager
