@@ -11,6 +11,7 @@ import os
 from pathlib import Path
 
 from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.failures import Failure
 
 OTHER_UNIT_DIRS = (
     "/run/systemd/system",
@@ -53,6 +54,16 @@ def update_alias(unit_text: str) -> None:
     else:
         return
     systemd.run_program("systemctl", "daemon-reload")
+
+
+def has_cycle() -> bool:
+    """Return whether systemd shows that the agent starts after itself, as after a drop-in newer than the unit."""
+    if not (systemd.SYSTEMD_RUN_DIR.is_dir() and systemd.UNIT_FILE.exists()):
+        return False
+    try:
+        return systemd.UNIT in _earlier_units()
+    except Failure:  # without D-Bus, only root can ask systemd
+        return False
 
 
 def _earlier_units() -> set[str]:

@@ -25,6 +25,7 @@ from pyconsul_agent.capabilities import (
     announced_release,
     is_pyconsul,
 )
+from pyconsul_agent.cli import unit_order
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT
 from pyconsul_agent.cli.flags import Flag
@@ -66,6 +67,8 @@ ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
 )
+UNIT_CYCLE_SUMMARY = "pyconsul.service is in an ordering cycle, so systemd will skip one of its units at the next boot."
+UNIT_CYCLE_ACTION = "Run `pyconsul install` with your flags again. In your own unit, edit `Before=` instead."
 
 
 class AgentObservations(Record):
@@ -496,6 +499,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         outcome = replace(
             outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, observations.name, summary)]
         )
+    if unit_order.has_cycle():
+        finding = _make_finding("unit-cycle", WARNING, socket.gethostname(), UNIT_CYCLE_SUMMARY, UNIT_CYCLE_ACTION)
+        outcome = replace(outcome, findings=[*outcome.findings, finding])
     return (_print_json if output_format == "json" else print_outcome)(context, outcome)
 
 
