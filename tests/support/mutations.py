@@ -17,6 +17,8 @@ SUITES = {
     "pre-vote": ("raft/test_pre_vote",),
     "failover": ("raft/test_failover", "server/test_departure", "../sim/raft/test_elections"),
     "planned work": ("../sim/cluster/test_planned_work",),
+    "partitions": ("../../conformance/differences/test_partitions",),
+    "planned restarts": ("../sim/cluster/test_planned_restarts",),
     "restart": ("raft/test_restart",),
     "recovery": ("../sim/ops/recovery/test_recovery",),
     "wire": ("wire/test_raft",),
@@ -401,6 +403,12 @@ MUTANTS = (
     Mutant("gateway_keeps_the_callers_header", "xds/mesh_gateway.py", '"SANITIZE_SET"', '"APPEND_FORWARD"', "gateways"),
     Mutant("peer_adds_a_root_to_another_domain", "xds/peers.py", "set.intersection(", "set.union(", "gateways"),
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),
+    # --- locks in partitions and planned restarts ---------------------------------------------------------------
+    Mutant("cut_off_client_keeps_waiting", "client/leader_contact.py", "limit.reschedule(loop.time())", "pass", "partitions"),
+    Mutant("cut_off_leader_keeps_waiting", "server/blocking.py", "self._store.watchers.wake_all()", "pass", "partitions"),
+    Mutant("cut_off_follower_keeps_waiting", "server/consistency.py", "if address != target]", 'if address not in ("", target)]', "partitions"),
+    Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "self._http.fail_consistent_reads()", "pass", "planned restarts"),
+    Mutant("grace_never_ends", "swim/members.py", "now + RESTART_GRACE_S", "now + 1e6", "planned restarts"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._guaranteed_s - terms.margin_s", "self._guaranteed_s", "candidates"),
     Mutant("candidate_ignores_the_lock_delay", "api/election_holds.py", "(entry.session or self._delay_left_s(entry) > 0)", "entry.session", "candidates"),
