@@ -67,6 +67,13 @@ def test_restarts_are_only_a_delay(site):
             site.until_well()
 
 
+def test_restart_during_a_start_is_only_a_delay(site):
+    until_starting = "until systemctl show -p SubState pyconsul | grep -qx SubState=start; do sleep 0.01; done"
+    with assert_only_delayed(site, "overlap"):
+        site.client.ok(f"{RESTART}; {until_starting}; systemctl restart pyconsul")
+        site.until_well()
+
+
 def test_upgrades_are_only_a_delay(site):
     with assert_only_delayed(site, "upgrades"):
         for machine in site.members:
