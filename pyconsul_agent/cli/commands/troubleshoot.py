@@ -67,8 +67,11 @@ ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
 )
-UNIT_CYCLE_SUMMARY = "pyconsul.service is in an ordering cycle, so systemd will skip one of its units at the next boot."
-UNIT_CYCLE_ACTION = "Run `pyconsul install` with your flags again. In your own unit, edit `Before=` instead."
+UNIT_CYCLE_SUMMARY = "pyconsul.service is in an ordering cycle, so systemd may skip one of its units at the next boot."
+UNIT_CYCLE_ACTION = (
+    "Run `pyconsul install` with your flags again. If that does not help, "
+    "remove the `After=` or `Before=` line of your own that closes the cycle."
+)
 
 
 class AgentObservations(Record):
@@ -521,8 +524,9 @@ def _no_agent_message(error: APIError) -> str:
         )
     if has_code(error, ErrorCode.CONNECTION_CLOSED):
         return (
-            f"the port is open, but the server closed the connection: {error}. An agent does that when it has too "
-            "many open files, or too many HTTPS connections from this address. "
+            f"the port is open, but the server closed the connection: {error}. That happens if a restart has failed, "
+            "for example because of an invalid configuration, or if the agent has too many open files, or too many "
+            "HTTPS connections from this address. "
             "Read its log, or run `troubleshoot` on another machine"
         )
     return (
