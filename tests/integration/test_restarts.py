@@ -70,7 +70,9 @@ def test_restarts_are_only_a_delay(site):
 def test_restart_during_a_start_is_only_a_delay(site):
     until_starting = "until systemctl show -p SubState pyconsul | grep -qx SubState=start; do sleep 0.01; done"
     with assert_only_delayed(site, "overlap"):
-        site.client.ok(f"{RESTART}; {until_starting}; systemctl restart pyconsul")
+        with cause("a hung start", site.client):  # like an agent that has no signal handlers yet
+            site.client.ok(f"{RESTART}; {until_starting}")
+        assert "code=killed, status=12/USR2" in site.client.ok("journalctl -u pyconsul")
         site.until_well()
 
 
