@@ -235,12 +235,16 @@ class State:
     invocation: str
 
 
+def show_units(names: Sequence[str], properties: str) -> list[dict[str, str]]:
+    """Return the comma-separated properties of each unit. Raises Failure."""
+    output = run_program("systemctl", "show", f"--property={properties}", *names)
+    blocks = output.strip().split("\n\n")
+    return [dict(line.partition("=")[::2] for line in block.splitlines()) for block in blocks]
+
+
 def state() -> State:
     """Return the unit's current state. Raises Failure."""
-    output = run_program(
-        "systemctl", "show", "--property=FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID", UNIT
-    )
-    properties = dict(line.partition("=")[::2] for line in output.splitlines())
+    (properties,) = show_units([UNIT], "FragmentPath,ActiveState,SubState,Job,MainPID,InvocationID")
     is_wanted = properties["ActiveState"] not in ("inactive", "failed") or bool(properties.get("Job"))
     return State(
         file=properties["FragmentPath"],

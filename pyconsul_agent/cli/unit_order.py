@@ -11,7 +11,6 @@ import os
 from pathlib import Path
 
 from pyconsul_agent.cli import systemd
-from pyconsul_agent.cli.failures import Failure
 
 OTHER_UNIT_DIRS = (
     "/run/systemd/system",
@@ -29,7 +28,7 @@ def fit_to_machine(unit: systemd.Unit) -> systemd.Unit:
     systemd breaks a cycle by not starting one of its units. An operator may start the agent after Vault, for example
     to get a certificate from it.
     """
-    earlier_units = _earlier_units()
+    earlier_units = {name for names in _read_start_order().values() for name in names}
     is_alias_in_cycle = not earlier_units.isdisjoint((systemd.ALIAS, systemd.UNIT))
     return dataclasses.replace(
         unit,
@@ -56,25 +55,31 @@ def update_alias(unit_text: str) -> None:
     systemd.run_program("systemctl", "daemon-reload")
 
 
-def has_cycle() -> bool:
-    """Return whether systemd shows that the agent starts after itself, as after a drop-in newer than the unit."""
+def find_cyclic_units() -> list[str]:
+    """Return the units that start directly after the agent and also before it. Raises Failure.
+
+    That happens if a drop-in is newer than the agent's unit.
+    """
     if not (systemd.SYSTEMD_RUN_DIR.is_dir() and systemd.UNIT_FILE.exists()):
-        return False
-    try:
-        return systemd.UNIT in _earlier_units()
-    except Failure:  # without D-Bus, only root can ask systemd
-        return False
+        return []
+    return sorted(name for name, earlier_units in _read_start_order().items() if systemd.UNIT in earlier_units)
 
 
-def _earlier_units() -> set[str]:
-    """Return the services and targets that the agent starts after, directly or not."""
-    found: set[str] = set()
+def _read_start_order() -> dict[str, set[str]]:
+    """Map the agent's unit, and each unit before it, to the services and targets that it directly starts after.
+
+    systemd also shows orderings for units that are missing or masked. They are left out, because those never start.
+    """
+    order: dict[str, set[str]] = {}
+    visited: set[str] = set()
     unvisited = {systemd.UNIT}
     while unvisited:
-        output = systemd.run_program("systemctl", "show", "--value", "--property=After", *sorted(unvisited))
-        unvisited = {name for name in output.split() if name.endswith((".service", ".target"))} - found
-        found |= unvisited
-    return found
+        for unit in systemd.show_units(sorted(unvisited), "Id,LoadState,After"):
+            if unit["LoadState"] == "loaded" or unit["Id"] == systemd.UNIT:  # ours may be about to be installed
+                order[unit["Id"]] = {name for name in unit["After"].split() if name.endswith((".service", ".target"))}
+        visited |= unvisited
+        unvisited = {name for names in order.values() for name in names} - visited
+    return order
 
 
 def _is_alias_free() -> bool:

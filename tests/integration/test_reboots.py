@@ -84,8 +84,11 @@ def test_install_orders_the_unit_around_a_drop_in_and_frees_consuls_name():
         assert {"application.service", "vault.service"} <= set(machine.shown("Before").split())
         assert "left-over" not in machine.ok("journalctl -u pyconsul")
 
-        machine.ok(f"mkdir -p $(dirname {drop_in}); printf '[Unit]\\nAfter=vault.service' > {drop_in}")
-        assert "ordering cycle" in machine.ok("systemctl daemon-reload; pyconsul troubleshoot 2>&1")
+        machine.ok(f"mkdir -p $(dirname {drop_in}); printf '[Unit]\\nAfter=nomad.service' > {drop_in}")
+        assert "systemd" not in machine.ok("systemctl daemon-reload; pyconsul troubleshoot 2>&1")  # there is no Nomad
+
+        machine.ok(f"printf '[Unit]\\nAfter=vault.service' > {drop_in}")
+        assert "ordering cycle with vault.service" in machine.ok("systemctl daemon-reload; pyconsul troubleshoot 2>&1")
         machine.ok(install)
         assert "ordering cycle" not in machine.ok("pyconsul troubleshoot 2>&1")
         assert "application.service" in machine.shown("Before")

@@ -27,7 +27,7 @@ from pyconsul_agent.capabilities import (
 )
 from pyconsul_agent.cli import unit_order
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
-from pyconsul_agent.cli.failures import NOT_AN_AGENT
+from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.overview import (
@@ -67,7 +67,6 @@ ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
 )
-UNIT_CYCLE_SUMMARY = "pyconsul.service is in an ordering cycle, so systemd may skip one of its units at the next boot."
 UNIT_CYCLE_ACTION = (
     "Run `pyconsul install` with your flags again. If that does not help, "
     "remove the `After=` or `Before=` line of your own that closes the cycle."
@@ -502,10 +501,24 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         outcome = replace(
             outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, observations.name, summary)]
         )
-    if unit_order.has_cycle():
-        finding = _make_finding("unit-cycle", WARNING, socket.gethostname(), UNIT_CYCLE_SUMMARY, UNIT_CYCLE_ACTION)
-        outcome = replace(outcome, findings=[*outcome.findings, finding])
+    outcome = replace(outcome, findings=[*outcome.findings, *_check_unit_order(context)])
     return (_print_json if output_format == "json" else print_outcome)(context, outcome)
+
+
+def _check_unit_order(context: Context) -> list[Mapping[str, str]]:
+    """Return a finding if the agent's unit is in an ordering cycle."""
+    try:
+        units = unit_order.find_cyclic_units()
+    except Failure as failure:  # not a finding: without D-Bus, only root can ask systemd
+        context.print_error(f"The order of systemd's units was not checked. {failure}")
+        return []
+    if not units:
+        return []
+    summary = (
+        f"pyconsul.service is in an ordering cycle with {', '.join(units)}, "
+        "so systemd may skip one of these units at the next boot."
+    )
+    return [_make_finding("unit-cycle", WARNING, socket.gethostname(), summary, UNIT_CYCLE_ACTION)]
 
 
 def _no_agent_message(error: APIError) -> str:

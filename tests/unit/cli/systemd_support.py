@@ -24,7 +24,7 @@ class System:
         self.state, self.after_start = "inactive dead", "active running"
         self.log, self.fragment, self.starts, self.signals = "", "", [], []
         self.overriding_program = ""
-        self.after = {}
+        self.after, self.load_states = {}, {}
         self.outcome = Outcome(OBSERVATIONS, [], [{"Severity": "warning"}])
 
     def __call__(self, program, verb, *args):
@@ -36,8 +36,11 @@ class System:
             self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
         elif "--property=ExecStart" in args:
             return f"{{ path={self.overriding_program or systemd.installed_unit().program[0]} ; }}"
-        elif "--property=After" in args:
-            return "\n".join(self.after.get(name, "") for name in args)
+        elif "--property=Id,LoadState,After" in args:
+            return "\n".join(
+                f"Id={name}\nAfter={self.after.get(name, '')}\nLoadState={self.load_states.get(name, 'loaded')}\n"
+                for name in args[1:]
+            )
         elif verb == "show" and "--value" not in args:
             active, sub = self.state.split()
             pid = 0 if active == "inactive" else 7

@@ -292,6 +292,13 @@ def test_unit_forms_no_ordering_cycle(system):
     assert "Alias=" not in systemd.UNIT_FILE.read_text()
 
 
+def test_unit_leaves_room_for_an_earlier_unit_that_is_not_installed_yet(system):
+    system.after = {systemd.UNIT: "vault.service"}
+    system.load_states = {"vault.service": "not-found"}
+    assert run()[0] == 0
+    assert "\nBefore=nomad.service patroni.service\n" in systemd.UNIT_FILE.read_text()
+
+
 def test_alias_is_added_only_while_the_agent_is_stopped(system, monkeypatch):
     link = systemd.UNIT_FILE.with_name("consul.service")
     links_at_signal = []

@@ -11,16 +11,18 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import recovery_token
+from pyconsul_agent.cli import recovery_token, systemd
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import troubleshoot
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, dial_member, dns_fault, find_faults
+from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.support.certificates import Authority, ServerFiles
 from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
+from tests.unit.cli.systemd_support import fake_system
 
 WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",
@@ -142,6 +144,28 @@ def test_only_critical_findings_fail_command(severity, code):
     assert (exit_code, err, "all is well" in out) == (code, f"{severity}: b: k since then\n    So.\n    Do.\n", False)
     exit_code, out, err, _ = run_command(["troubleshoot", "-format=json"], answer)
     assert (exit_code, err, json.loads(out)["Findings"]) == (code, "", [finding])
+
+
+@pytest.mark.parametrize(("load_state", "is_cycle"), [("loaded", True), ("not-found", False), ("masked", False)])
+def test_ordering_cycle_counts_only_units_that_can_start(tmp_path, monkeypatch, load_state, is_cycle):
+    system = fake_system(tmp_path, monkeypatch)
+    systemd.UNIT_FILE.touch()
+    system.after = {systemd.UNIT: "certs.service", "certs.service": "vault.service", "vault.service": systemd.UNIT}
+    system.load_states = {"vault.service": load_state}
+    code, out, err, _ = run_command(["troubleshoot"], agent(IN_CLUSTER))
+    assert (code, "ordering cycle with vault.service" in err, "all is well" in out) == (0, is_cycle, not is_cycle)
+
+
+def test_failure_of_systemctl_is_reported_without_failing_command(tmp_path, monkeypatch):
+    def fail(*command):
+        raise Failure("Error: no bus")
+
+    fake_system(tmp_path, monkeypatch)
+    systemd.UNIT_FILE.touch()
+    monkeypatch.setattr(systemd, "run_program", fail)
+    code, out, err, _ = run_command(["troubleshoot", "-format=json"], agent(IN_CLUSTER))
+    assert (code, json.loads(out)["Findings"]) == (0, [])
+    assert err == "The order of systemd's units was not checked. Error: no bus\n"
 
 
 def test_agent_without_findings_api_is_not_reported_healthy():
