@@ -320,24 +320,36 @@ class DNSShortcuts:
         outcome: CallOutcome,
     ) -> None:
         self.in_flight_count -= 1
-        reply = None
+        answer = None
         # A reload may have changed the token while the call was in flight. The lookup must not return to the cache
         # then, because later queries would repeat its call with the old token.
         if outcome is not None and config is self._config:
             try:
-                reply = self._reply_from_outcome(lookup, query, outcome)
+                answer = self._answer_from_outcome(lookup, query, outcome)
             except (NeedsGeneralPath, CannotPack):
-                # A nearest lookup only needs failover until a local instance is healthy again.
-                lookup.is_plain = plans.is_by_distance(lookup.plan)
-                self._cache_lookup(lookup)
-        if reply is None:
+                self._leave_to_general_path(lookup)
+        if answer is None:
             self._general_path(data, from_, send)
             return
+        reply, source = answer
         self._meter.record_query(self._clock.monotonic() - started_at, reverse=False)
         send(data[:2] + reply)
+        if source is not None:  # only later queries benefit, so this one does not wait for it
+            try:
+                self._prepare_replies(lookup, query, source)
+            except CannotPack:
+                self._leave_to_general_path(lookup)
 
-    def _reply_from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> bytes | None:
-        """Return the DNS reply without its ID, or None if too stale. Raises NeedsGeneralPath or CannotPack."""
+    def _leave_to_general_path(self, lookup: _KnownLookup) -> None:
+        # A nearest lookup only needs failover until a local instance is healthy again.
+        lookup.is_plain = plans.is_by_distance(lookup.plan)
+        self._cache_lookup(lookup)
+
+    def _answer_from_outcome(self, lookup: _KnownLookup, query: Query, outcome: bytes | RPCError) -> Answer | None:
+        """Return the DNS reply without its ID, and its source if further replies may be prepared from it.
+
+        Return None if the outcome is too stale. Raises NeedsGeneralPath or CannotPack.
+        """
         last_contact = None
         if isinstance(outcome, bytes):
             if len(outcome) > REPLY_BYTES_MAX:
@@ -345,18 +357,20 @@ class DNSShortcuts:
             last_contact = None if lookup.kept is None else lookup.kept.last_contact_of(outcome)
             is_usable = last_contact is not None and last_contact <= self._last_contact_max
             if is_usable and (build_reply := lookup.prepared_reply(query)) is not None:
-                return build_reply()
+                return build_reply(), None
         assert lookup.call is not None, "the call was sent"
         result = decode_outcome(lookup.call[0], outcome)
         answer = self._answer_directly(lookup, query, result)
         answer = answer or self._answer_by_handler(query, self._read(query, lookup.plan), result)
         if answer is None:
             return None
-        if lookup.is_repeated and isinstance(outcome, bytes) and not isinstance(result, RPCError):
-            if last_contact is None:
-                lookup.reset(CachedReply(outcome, result.last_contact), None)
-            self._prepare_replies(lookup, query, answer[1])
-        return answer[0][2:]
+        message, source = answer
+        if not lookup.is_repeated or not isinstance(outcome, bytes) or isinstance(result, RPCError):
+            return message[2:], None
+        if last_contact is None:
+            lookup.reset(CachedReply(outcome, result.last_contact), None)
+            self._cache_lookup(lookup)
+        return message[2:], source
 
     def _answer_directly(self, lookup: _KnownLookup, query: Query, result: Any) -> Answer | None:
         """Build the answer without the handler, or return None if the result is unusual. Raises CannotPack."""

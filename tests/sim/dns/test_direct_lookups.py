@@ -9,6 +9,7 @@ import pytest
 
 from pyconsul_agent.interfaces.dns import direct, lookup, reply_cache, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
+from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.session import BURST_S
 from pyconsul_agent.telemetry.registry import Series
@@ -188,6 +189,37 @@ def test_each_spelling_gets_the_response_of_the_general_path(place, settings, mo
         assert build_records.called == ("disable_compression" in settings)
 
     example(scenario, dns_config=settings)
+
+
+@pytest.mark.parametrize("can_pack", [True, False])
+def test_forwarded_query_is_answered_before_further_replies_are_prepared(can_pack, monkeypatch):
+    events = []
+    try_handle = DNSShortcuts.try_handle
+
+    def handle_and_record(self, query, data, from_, send):
+        def send_and_record(reply):
+            events.append("send")
+            send(reply)
+
+        return try_handle(self, query, data, from_, send_and_record)
+
+    def prepare_and_record(*arguments):
+        events.append("prepare")
+        if not can_pack:
+            raise dns.CannotPack("too long")
+        return reply_cache.prepare_reply(*arguments)
+
+    monkeypatch.setattr(DNSShortcuts, "try_handle", handle_and_record)
+    monkeypatch.setattr("pyconsul_agent.interfaces.dns.shortcuts.prepare_reply", prepare_and_record)
+
+    async def scenario(site):
+        await fill(site)
+        client = site.place("client before follower")
+        replies = {await query_dns(client, question("one.service.consul.")) for _ in range(3)}
+        assert len(replies) == 1
+        assert events == ["send", "send", "prepare"] + (["send"] if can_pack else [])
+
+    example(scenario)
 
 
 @pytest.mark.gate
