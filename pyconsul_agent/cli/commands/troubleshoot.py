@@ -544,7 +544,8 @@ def _no_agent_message(error: APIError) -> str:
         )
     return (
         f"no agent is responding: {error}. Check that the agent is running and listening on that address "
-        "(client_addr, -http-addr). If it exited unexpectedly, look for `fatal error` in its log"
+        "(client_addr, -http-addr). If it exited unexpectedly, look for an invalid configuration or a "
+        "`fatal error` in its log"
     )
 
 

@@ -256,7 +256,7 @@ def test_unreachable_agent_exits_1_with_advice():
     assert code == 1
     assert err.startswith("no agent is responding: ")
     assert "connection refused. Check that the agent is running" in err
-    assert "`fatal error` in its log" in err
+    assert "an invalid configuration or a `fatal error` in its log" in err
 
 
 def test_untrusted_certificate_is_not_reported_as_stopped_agent(tmp_path):
