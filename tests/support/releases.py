@@ -14,6 +14,7 @@ RELEASES = {
     "0.5.0": "ebe8146",
     "0.6.0": "c814537",
     "0.7.0": "dcf0a94",
+    "0.8.0": "9bcb8c6",
 }
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
