@@ -26,6 +26,7 @@
     │   ├── UnknownMember, UnknownQuery, UnknownEntryKind, LegacyIDRefused, BootstrapOver
     │   └── TooManyCalls        by any agent; SigningRateLimited
     │       └── RPCRateExceeded "RPC rate limit exceeded", by this agent
+    ├── WriteAbandoned          the sender of a held write has hung up
     ├── RaftError               a proposal that was not, or may not have been, committed
     │   ├── LeadershipLost      "leadership lost while committing log" (outcome unknown)
     │   ├── LeadershipTransferInProgress  "leadership transfer in progress"
@@ -96,6 +97,13 @@ class ConfigError(ConsulError):
     def __init__(self, *args: object, keys: tuple[str, ...] = ()) -> None:
         super().__init__(*args)
         self.keys = keys
+
+
+class WriteAbandoned(ConsulError):
+    """A write was dropped, because its sender hung up while it was held. See `env.senders`."""
+
+    def __init__(self) -> None:
+        super().__init__("the write was dropped, because the client closed its connection while the write was waiting")
 
 
 class RPCError(ConsulError):

@@ -363,6 +363,7 @@ class Agent:
             await self._http.serve_inherited(self._env.kept_sockets, options.ports.http)
         if options.ports.https > 0:
             await self._http.start([(host, options.ports.https) for host in options.resolved.https], tls=self._tls)
+            await self._http.serve_inherited(self._env.kept_sockets, options.ports.https, tls=self._tls)
         if options.ports.dns > 0:
             await self._dns.start([(host, options.ports.dns) for host in options.resolved.dns])
         self._env.kept_sockets.close_unused()

@@ -154,6 +154,7 @@ class PlannedRestart:
                 self._env.files.remove(self._record_path)
         except OSError as error:
             self._log.warn("cannot take over from the previous process", error=str(error) or "timeout")
+        self._sockets.accept_waiting((self._options.ports.http, self._options.ports.https))
 
     def _reserve_ports(self) -> None:
         def addresses(hosts: tuple[str, ...], port: int) -> list[Address]:

@@ -78,5 +78,7 @@ class ClientWrites:
         return self._bucket.is_unlimited
 
     def write(self, body: bytes, on_reply: ReplyCallback) -> bool:
+        if not self._relay.choose_target():
+            return False
         self._relay.forward(KVS_APPLY.name, body, on_reply)
         return True

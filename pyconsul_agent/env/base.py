@@ -347,8 +347,13 @@ class KeptSockets:
     async def inherit(self, path: str) -> None:
         """Take the previous process's sockets. Listening at the same address then uses them. Raises OSError."""
 
-    async def serve_connections(self, factory: Callable[[], asyncio.BaseProtocol], port: int) -> None:
-        """Serve the inherited connections that the present listeners on `port` would accept, and close the others."""
+    def accept_waiting(self, ports: Collection[int]) -> None:
+        """Take the connections that have queued up at these reserved or inherited ports, for `serve_connections`."""
+
+    async def serve_connections(
+        self, factory: Callable[[], asyncio.BaseProtocol], port: int, *, is_plain: bool
+    ) -> None:
+        """Serve the connections that waited for the listeners on `port`. Kept ones need a port that `is_plain`."""
 
     def close_unused(self) -> None:
         """Close the sockets that are neither served nor handed over."""

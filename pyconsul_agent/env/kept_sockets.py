@@ -10,7 +10,9 @@ from collections.abc import Callable, Collection, Sequence
 
 from pyconsul_agent.env import socket_keeper
 from pyconsul_agent.env.base import Address, KeptSockets
+from pyconsul_agent.env.descriptors import would_accept_client
 from pyconsul_agent.env.real_net import LISTEN_BACKLOG, bind_socket
+from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.errors import NetError
 
 
@@ -22,6 +24,9 @@ class RealKeptSockets(KeptSockets):
         self._spare_ports: list[socket.socket] = []
         """Listening sockets that were reserved or inherited, and that no server has asked for yet."""
         self._spare_connections: list[socket.socket] = []
+        """The connections that the previous process kept."""
+        self._queued_connections: list[socket.socket] = []
+        """The connections that were made while no process served."""
         self._keeper: socket.socket | None = None
         self._outgoing: list[socket.socket] = []
 
@@ -92,27 +97,53 @@ class RealKeptSockets(KeptSockets):
             is_port = sock.type == socket.SOCK_DGRAM or sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN)
             (self._spare_ports if is_port else self._spare_connections).append(sock)
 
-    async def serve_connections(self, factory: Callable[[], asyncio.BaseProtocol], port: int) -> None:
-        loop = asyncio.get_running_loop()
+    def accept_waiting(self, ports: Collection[int]) -> None:
+        for listener in self._spare_ports:
+            if listener.type == socket.SOCK_STREAM and listener.getsockname()[1] in ports:
+                self._queued_connections += _accept_queued(listener)
+
+    async def serve_connections(
+        self, factory: Callable[[], asyncio.BaseProtocol], port: int, *, is_plain: bool
+    ) -> None:
         listeners = [sock for sock in self._open_ports() if sock.type == socket.SOCK_STREAM]
         listeners = [sock for sock in listeners if sock.getsockname()[1] == port]
-        while self._spare_connections:
-            sock = self._spare_connections.pop()
-            if not any(_would_accept(listener, sock) for listener in listeners):
-                sock.close()
-                continue
-            try:
-                await loop.connect_accepted_socket(factory, sock)
-            except OSError:  # its client has given up
-                sock.close()
+        connections = _take_matching(self._spare_connections, listeners) if is_plain else []
+        connections += _take_matching(self._queued_connections, listeners)
+        await run_all([_serve(factory, sock) for sock in connections])
 
     def close_unused(self) -> None:
-        for sockets in (self._spare_ports, self._spare_connections, self._outgoing):
+        for sockets in (self._spare_ports, self._spare_connections, self._queued_connections, self._outgoing):
             while sockets:
                 sockets.pop().close()
         if self._keeper is not None:
             self._keeper.close()
             self._keeper = None
+
+
+def _accept_queued(listener: socket.socket) -> list[socket.socket]:
+    connections: list[socket.socket] = []
+    listener.setblocking(False)
+    with contextlib.suppress(OSError):  # the queue is empty, or the port's server will accept the rest
+        while len(connections) <= LISTEN_BACKLOG and would_accept_client():
+            connection, _ = listener.accept()
+            connection.setblocking(False)
+            connections.append(connection)
+    return connections
+
+
+def _take_matching(connections: list[socket.socket], listeners: Sequence[socket.socket]) -> list[socket.socket]:
+    """Remove and return the connections that one of the listeners would accept."""
+    matching = [sock for sock in connections if any(_would_accept(listener, sock) for listener in listeners)]
+    for sock in matching:
+        connections.remove(sock)
+    return matching
+
+
+async def _serve(factory: Callable[[], asyncio.BaseProtocol], connection: socket.socket) -> None:
+    try:
+        await asyncio.get_running_loop().connect_accepted_socket(factory, connection)
+    except OSError:  # its client has given up
+        connection.close()
 
 
 def _would_accept(listener: socket.socket, connection: socket.socket) -> bool:

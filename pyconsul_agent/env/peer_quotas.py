@@ -8,7 +8,10 @@ HEAVY_PEER_SLOTS_MIN = 4
 
 
 class PeerQuotas:
-    """Counts slots per address. No address can take all slots, regardless of `per_peer_max` (0 means no limit)."""
+    """Counts slots per address. No address can take all slots, regardless of `per_peer_max` (0 means no limit).
+
+    A slot for the address None counts only toward the total.
+    """
 
     __slots__ = ("_held", "per_peer_max", "total", "total_max")
 
@@ -16,19 +19,19 @@ class PeerQuotas:
         self.total_max = total_max
         self.per_peer_max = per_peer_max
         self.total = 0
-        self._held: dict[str, int] = {}
+        self._held: dict[str | None, int] = {}
 
-    def is_full(self, address: str) -> bool:
+    def is_full(self, address: str | None) -> bool:
         """Return whether `try_acquire` would refuse this address."""
         held_slots = self._held.get(address, 0)
         free_slots = self.total_max - self.total
         return (
             free_slots <= 0
-            or 0 < self.per_peer_max <= held_slots
+            or (address is not None and 0 < self.per_peer_max <= held_slots)
             or (held_slots >= HEAVY_PEER_SLOTS_MIN and free_slots <= self.total_max // RESERVED_SLOTS_DIVISOR)
         )
 
-    def try_acquire(self, address: str) -> bool:
+    def try_acquire(self, address: str | None) -> bool:
         """Take a slot for `address`. Return False if its quota does not allow one."""
         if self.is_full(address):
             return False
@@ -36,7 +39,7 @@ class PeerQuotas:
         self.total += 1
         return True
 
-    def release(self, address: str) -> None:
+    def release(self, address: str | None) -> None:
         """Release a slot acquired with `try_acquire`."""
         self.total -= 1
         if held_slots := self._held.pop(address) - 1:

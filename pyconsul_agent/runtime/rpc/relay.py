@@ -45,18 +45,26 @@ class Relay:
         self._current_target: tuple[ServerAddress, ServerSession, float] | None = None
         """The server to call in this turn of the event loop, its session, and the time."""
 
-    def forward(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
-        """Send a call. In a later callback, `on_reply` receives the outcome, or None to take the general path."""
-        pool = self._pool
+    def choose_target(self) -> tuple[ServerAddress, ServerSession, float] | None:
+        """Return the target for this turn of the event loop, or None if no call can be sent now."""
         if self._current_target is None:
+            pool = self._pool
             server = self._server()
             # A relayed call cannot be cancelled. In a backlog it would outlive its caller, and be sent much later.
             if server is None or (session := pool.open_session(server)) is None or session.is_backlogged:
-                pool.loop.call_soon(on_reply, None)
-                return
+                return None
             self._current_target = server, session, pool.loop.time()
             pool.loop.call_soon(self._on_iteration_end)
-        server, session, now = self._current_target
+        return self._current_target
+
+    def forward(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
+        """Send a call. In a later callback, `on_reply` receives the outcome, or None to take the general path."""
+        pool = self._pool
+        target = self._current_target or self.choose_target()
+        if target is None:
+            pool.loop.call_soon(on_reply, None)
+            return
+        server, session, now = target
         on_done = partial(self._on_reply, server, now, on_reply)
         timeout_s = self._timeout_s or pool.nonblocking_timeout_s or pool.call_timeout_s
         session.call(name, body, timeout_s, on_done, shared=self._shares_calls)

@@ -8,7 +8,7 @@ offered to the response cache (`request_cache`) and to the `shortcuts`.
   (`Timeouts`). One timer serves all connections, and deadlines are updated lazily.
 * A handler is cancelled when its connection is lost. Nothing more is read after a rejected request.
 * A client that has closed its sending side cannot be distinguished from one that has disconnected. Its requests are
-  run, but none may block.
+  run, but none may block, and a write that was held is dropped (`env.senders`).
 * Ten thousand connections may be waiting for a response at once, so a waiting connection holds as little as possible.
 """
 
@@ -17,15 +17,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Hashable
-from typing import Protocol, cast
+from typing import Any, Protocol, cast
 
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import KeptSockets, peer_address
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.socket_state import has_peer_closed, has_unread_input
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, RPCError
+from pyconsul_agent.errors import ConsulError, RPCError, WriteAbandoned
 from pyconsul_agent.interfaces.http.server.body import BODY_ERROR_PREFIX, BodyStream, truncated_body_error
 from pyconsul_agent.interfaces.http.server.compression import Compressor
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, LastResponse, Outcome
@@ -37,7 +38,7 @@ from pyconsul_agent.interfaces.http.server.head import (
     bad_request_error,
 )
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response
-from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, Pipeline, Target
+from pyconsul_agent.interfaces.http.server.pipeline import AGENT_CACHE_PARAMETERS, READ_METHODS, Pipeline, Target
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.rendering import (
     CONTINUE_RESPONSE,
@@ -107,6 +108,8 @@ class Connection(TimedProtocol):
         "_closing",
         "_discarded_bytes",
         "_drained",
+        "_has_eof",
+        "_has_held_requests",
         "_has_rejected",
         "_in_progress",
         "_is_last_request",
@@ -119,10 +122,16 @@ class Connection(TimedProtocol):
         "_server",
         "_transport",
         "_writable",
+        "is_inherited",
     )
 
-    def __init__(self, server: SharedServerState) -> None:
+    def __init__(self, server: SharedServerState, *, is_inherited: bool = False) -> None:
         super().__init__(server.deadlines)
+        self.is_inherited = is_inherited
+        """Whether the connection was made before this process served, during or before a planned restart."""
+        self._has_held_requests = False
+        """Whether the next requests have waited for a restart, or at a server that then refused them."""
+        self._has_eof = False
         self._server = server
         self._transport: asyncio.Transport | None = None
         self._client_address = ""
@@ -167,6 +176,7 @@ class Connection(TimedProtocol):
             self._transport.write(TOO_MANY_REQUESTS_RESPONSE)
             self._transport.close()
             return
+        self._has_held_requests = self.is_inherited and has_unread_input(transport)
         self._set_deadline(self._server.timeouts.idle_s)
 
     def connection_lost(self, exc: Exception | None) -> None:
@@ -242,7 +252,8 @@ class Connection(TimedProtocol):
         is_request_start = is_idle and (reader is None or reader.between)
         if is_request_start and self._is_traced:
             data = without_tracing(data, self._server.head_bytes_max) or data
-        if self._is_last_request or not (is_request_start and self._try_without_parser(data)):
+        needs_pipeline = self._is_last_request or self._has_held_requests
+        if needs_pipeline or not (is_request_start and self._try_without_parser(data)):
             self._parse(data, first=is_idle, alone=is_request_start)
         if self._request_queue:
             self._start_responding()
@@ -356,12 +367,17 @@ class Connection(TimedProtocol):
 
     def eof_received(self) -> bool:
         """Handle the client closing its sending side. It may still be reading."""
+        self._has_eof = True
         if self._reader is not None and not self._reader.between and not self._has_rejected:
             self._refuse(bad_request_error().response, truncated_body_error())
         if self._busy:
             self._has_rejected = True
             self._limit_requests_after_eof(None, 0.0)
         return self._busy
+
+    def _has_hung_up(self) -> bool:
+        transport = self._transport
+        return self._has_eof or transport is None or transport.is_closing() or has_peer_closed(transport)
 
     def _limit_requests_after_eof(self, previous: Head | Response | None, waited_s: float) -> None:
         """Check periodically, after EOF, that no request keeps the connection open indefinitely.
@@ -494,6 +510,7 @@ class Connection(TimedProtocol):
         finally:
             reader.end()
             self._busy = False
+            self._has_held_requests = False
             self._job = None
             self._in_progress = None
             if not self._closing and not self._request_queue:
@@ -512,7 +529,16 @@ class Connection(TimedProtocol):
         stamp_of = server.pipeline.caller_stamp if head.uses_agent_cache else server.pipeline.stamp
         stamp = stamp_of(target, head.headers) if head.cacheable or head.uses_agent_cache else None
 
-        response = await server.pipeline.answer(target, request)
+        if head.method in READ_METHODS:
+            response = await server.pipeline.answer(target, request)
+        elif self._has_held_requests and self._has_hung_up():
+            response = server.pipeline.error_response(request, WriteAbandoned())
+            server.pipeline.with_common_headers(response)
+        else:
+            job: Any = asyncio.current_task(self._loop)
+            job.has_sender_hung_up = self._has_hung_up
+            response = await server.pipeline.answer(target, request)
+            job.has_sender_hung_up = None
 
         if record_status is not None:
             record_status(response.status)
@@ -538,6 +564,7 @@ class Connection(TimedProtocol):
         if isinstance(response, Head):
             # Pipelined requests may have been queued while the shortcut waited. This one arrived before them.
             self._request_queue.insert(0, response)
+            self._has_held_requests = response.method not in READ_METHODS
         else:
             self._transport.write(response)
             if type(response) is LastResponse:

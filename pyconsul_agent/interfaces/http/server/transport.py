@@ -7,6 +7,8 @@ client over its connection limit receives a 429 and is disconnected.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.env.base import Clock, KeptSockets, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
@@ -98,25 +100,7 @@ class HTTPServer:
         Raises NetError if an address cannot be bound.
         """
         self.stopped = False
-
-        def protocol() -> asyncio.BaseProtocol:
-            return Connection(self)
-
-        factory = protocol
-        if tls is not None:
-            handshakes = Handshakes(
-                tls,
-                self.log,
-                self._clock,
-                timeout_s=self._handshake_timeout_s,
-                limit=lambda: self._clients.per_peer_max,
-            )
-            self._handshakes.append(handshakes)
-
-            def secured() -> asyncio.BaseProtocol:
-                return handshakes.wrap_protocol(Connection(self))
-
-            factory = secured
+        factory = self._protocol_factory(tls, is_inherited=False)
         for host, port in addresses:
             if host.startswith(UNIX_SCHEME):
                 path = host.removeprefix(UNIX_SCHEME)
@@ -125,9 +109,26 @@ class HTTPServer:
                 listener = await self._net.listen(factory, host, port)
             self._listeners.append(listener)
 
-    async def serve_inherited(self, sockets: KeptSockets, port: int) -> None:
-        """Serve the previous process's plain connections. Call this before any HTTPS listener is started."""
-        await sockets.serve_connections(lambda: Connection(self), port)
+    async def serve_inherited(self, sockets: KeptSockets, port: int, *, tls: AgentTLS | None = None) -> None:
+        """Serve the connections that waited for a planned restart. Call this after `start`.
+
+        They have piled up through no fault of their clients, so they count only toward the total limit.
+        """
+        await sockets.serve_connections(self._protocol_factory(tls, is_inherited=True), port, is_plain=tls is None)
+
+    def _protocol_factory(self, tls: AgentTLS | None, *, is_inherited: bool) -> Callable[[], asyncio.BaseProtocol]:
+        make_connection = partial(Connection, self, is_inherited=is_inherited)
+        if tls is None:
+            return make_connection
+        handshakes = Handshakes(
+            tls,
+            self.log,
+            self._clock,
+            timeout_s=self._handshake_timeout_s,
+            limit=lambda: 0 if is_inherited else self._clients.per_peer_max,
+        )
+        self._handshakes.append(handshakes)
+        return lambda: handshakes.wrap_protocol(make_connection())
 
     async def finish_requests(self, sockets: KeptSockets, deadline: float) -> None:
         """Stop accepting, respond to what has been read, and then stop. What is unfinished at `deadline` gets a 500."""
@@ -175,7 +176,7 @@ class HTTPServer:
 
     def admit(self, connection: Connection, client: str) -> bool:
         """Count a new connection from `client`. Returns False if the client has too many."""
-        if not self._clients.try_acquire(client):
+        if not self._clients.try_acquire(None if connection.is_inherited else client):
             self._refused_client = client
             self.limit_log.record_hit(client, "limits.http_max_conns_per_client", open=self._clients.total)
             return False
@@ -190,7 +191,7 @@ class HTTPServer:
     def release(self, connection: Connection, client: str) -> None:
         """Stop counting a connection that has closed."""
         self._connections.pop(connection, None)
-        self._clients.release(client)
+        self._clients.release(None if connection.is_inherited else client)
 
     def set_request_logging(self, is_wanted: bool) -> None:
         """Enable or disable per-request debug logging. It adds no overhead while disabled."""
