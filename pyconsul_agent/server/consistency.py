@@ -113,8 +113,11 @@ class Consistency:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._leader_wait.timeout_s
         # A new leader can pass the quorum round before it has applied the writes that its predecessor acknowledged. A
-        # read at that point would miss them.
+        # read at that point would miss them. A leader that hands over right after the round is not ready either, and
+        # never will be, so its read must go to the next one.
         while not self.ready():
+            if not self.leadership.is_leader:
+                raise NotProven
             if loop.time() >= deadline:
                 raise RPCError(netrpc.NOT_READY_FOR_CONSISTENT_READS)
             await self._leader_wait.pause(self._leader_wait.notifier.version)
