@@ -1,6 +1,6 @@
 """Fetches an ACL token, and its linked roles and policies, from a datacenter's servers.
 
-A client agent queries its own datacenter. A server in a secondary datacenter queries the primary.
+A client agent or a starting server queries its own datacenter. A server in a secondary datacenter queries the primary.
 """
 
 from __future__ import annotations
@@ -59,12 +59,14 @@ class TokenSource:
         datacenter: str,
         source_datacenter: str,
         copies: ReplicatedACLs | None = None,
+        allow_stale: bool = True,
     ) -> None:
         """Create a source that resolves permissions for `datacenter`.
 
         Anything that is not in `copies` is fetched from the datacenter named by `source_datacenter`.
         """
         self._call = call
+        self._allow_stale = allow_stale
         self._authorizers = authorizers
         self._clock = clock
         self._datacenter = datacenter
@@ -79,7 +81,11 @@ class TokenSource:
         Raises ConsulError if that cannot be determined.
         """
         request = ACLTokenGetRequest(
-            datacenter=self._source_datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret, allow_stale=True
+            datacenter=self._source_datacenter,
+            token_id=secret,
+            token_id_type=BY_SECRET,
+            token=secret,
+            allow_stale=self._allow_stale,
         )
         reply = await self._call(methods.TOKEN_READ, request)
         if (token := reply.token) is None:
@@ -116,13 +122,13 @@ class TokenSource:
     async def _fetch_links(self, token: ACLToken, secret: str) -> TokenLinks:
         async def fetch_roles(ids: tuple[str, ...]) -> Sequence[ACLRole]:
             request = ACLRoleBatchGetRequest(
-                role_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
+                role_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=self._allow_stale
             )
             return (await self._call(methods.ROLE_RESOLVE, request)).roles or ()
 
         async def fetch_policies(ids: tuple[str, ...]) -> Sequence[ACLPolicy]:
             request = ACLPolicyBatchGetRequest(
-                policy_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=True
+                policy_ids=ids, datacenter=self._source_datacenter, token=secret, allow_stale=self._allow_stale
             )
             return (await self._call(methods.POLICY_RESOLVE, request)).policies or ()
 

@@ -85,6 +85,15 @@ class RaftStatus:
         return 0 < self._raft.caught_up_index <= self._applier.index
 
     @property
+    def has_applied_earlier_terms(self) -> bool:
+        """Whether this server leads, and has applied everything that its predecessors committed."""
+        return 0 < self._raft.committed_term_start <= self._applier.index
+
+    async def wait_applied(self, index: int) -> None:
+        """Wait until the entry at `index` has been applied. Raises RaftError if Raft stops."""
+        await self._applier.wait_applied(index)
+
+    @property
     def caught_up_index(self) -> int:
         """The cluster's commit index when this server first learned it after its start; 0 until then."""
         return self._raft.caught_up_index

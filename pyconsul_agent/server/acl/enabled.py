@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.policies import AuthorizerCache
+from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.log import Log
@@ -17,9 +18,11 @@ from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, EndpointProvider
 from pyconsul_agent.server.acl.reset_file import ResetFile
 from pyconsul_agent.server.acl.resolver import PrimaryDatacenter, ServerTokens, StoredLinks
+from pyconsul_agent.server.acl.startup import StartupTokens
 from pyconsul_agent.server.acl.validators import Validators
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
 from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.server.catch_up import CatchUp
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.directory import rpc_address
 from pyconsul_agent.server.endpoints.acl.legacy import LegacyACLs
@@ -149,6 +152,14 @@ def _make_resolver(
         servers = core.directory.lan_servers
         return any(server.acls == ACLS_OFF and rpc_address(server) == core.raft.leader_address for server in servers)
 
+    async def ask_leader(secret: str) -> ResolvedToken | None:
+        own = config.datacenter
+        # A source caches policies and roles, so each lookup gets a new one.
+        leader = TokenSource(
+            remote, settings, authorizers, clock, datacenter=own, source_datacenter=own, allow_stale=False
+        )
+        return await leader.look_up(secret)
+
     primary = None
     if not config.is_primary:
         source = TokenSource(
@@ -172,6 +183,8 @@ def _make_resolver(
         wall_ns=clock.wall_ns,
         patience_s=config.hold_timeout_s,
         primary=primary,
+        startup=StartupTokens(core, ask_leader, leader_has_acls_off),
+        catch_up=CatchUp(core),
         has_tokens=role.has_tokens,
         leader_has_acls_off=leader_has_acls_off,
         reports_not_bootstrapped=config.presented.names_missing_bootstrap,

@@ -1,10 +1,12 @@
 """Resolves ACL tokens on a server: from its own tables, or through the primary datacenter if it stores no tokens.
 
-Results are cached by secret until an ACL table changes, so a known token costs one dict lookup.
+Results are cached by secret until an ACL table changes, so a known token costs one dict lookup. The tables lag behind
+in two cases: after a start (`startup`), and briefly after each commit (`catch_up`).
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from hmac import compare_digest
 from typing import NamedTuple, TypeVar
@@ -23,11 +25,14 @@ from pyconsul_agent.acl.resolved import ANONYMOUS, PermissionCheck, ResolvedToke
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound
 from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
+from pyconsul_agent.server.acl.startup import StartupTokens
+from pyconsul_agent.server.catch_up import CatchUp
 from pyconsul_agent.server.metadata_tables import SERVER_TOKEN
 from pyconsul_agent.state import acl, acl_reads
 from pyconsul_agent.state.keys import exact_key, row_id
@@ -83,6 +88,8 @@ class ServerTokens:
         wall_ns: Callable[[], int],
         patience_s: float,
         leader_has_acls_off: Callable[[], bool],
+        startup: StartupTokens,
+        catch_up: CatchUp,
         has_tokens: bool = True,
         reports_not_bootstrapped: bool = False,
         primary: PrimaryDatacenter | None = None,
@@ -104,6 +111,8 @@ class ServerTokens:
         self._datacenter = datacenter
         self._wall_ns = wall_ns
         self._primary = primary
+        self._startup = startup
+        self._catch_up = catch_up
         self._recovery_token = ResolvedToken(recovery_authorizer(node_name), alias=f"agent-recovery:{node_name}")
         self._token_cache = BoundedCache[str, tuple[ResolvedToken, int]](CACHED_TOKENS_MAX)
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
@@ -130,6 +139,8 @@ class ServerTokens:
     async def close(self) -> None:
         """Stop watching tokens and looking them up in the primary datacenter."""
         await self._watch.close()
+        await self._startup.close()
+        await self._catch_up.close()
         if self._primary is not None:
             await self._primary.tokens.close()
 
@@ -145,23 +156,42 @@ class ServerTokens:
 
     async def resolve(self, secret: str) -> ResolvedToken:
         """Resolve a secret to its permissions. Raises TokenNotFound, or RPCError if the lookup fails."""
-        caller = self.resolve_nowait(secret)
-        # A token with very many policies is compiled in slices. It may be changed or deleted between two slices, so
-        # look it up again afterwards.
-        while caller is None and (token := self._stored_token(secret)) is not None:
-            await run_paced(self._authorizers.build_in_steps(policy_texts(self._store, token, self._datacenter)))
-            caller = self.resolve_nowait(secret)
-        if caller is not None:
-            return caller
-        if self._primary is not None:
-            return self._reevaluate(await self._primary.tokens.resolve(secret))
-        return await self._resolve_after_acl_init(secret)
+        return self.resolve_nowait(secret) or await self._resolve_with_waits(secret)
+
+    async def _resolve_with_waits(self, secret: str) -> ResolvedToken:
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._wait_timeout_s
+        # The tables can change during each of these waits, so each is followed by another lookup.
+        while (caller := self.resolve_nowait(secret)) is None:
+            if self._startup.is_needed:
+                if (caller := await self._startup.resolve(secret)) is not None:
+                    return caller
+            elif (token := self._stored_token(secret)) is not None:  # it has so many policies that it takes slices
+                await run_paced(self._authorizers.build_in_steps(policy_texts(self._store, token, self._datacenter)))
+            elif self._has_token_table():
+                await self._catch_up.wait()
+                if self._stored_token(secret) is None:
+                    raise self._not_found_error()
+            elif self._primary is not None:
+                return self._reevaluate(await self._primary.tokens.resolve(secret))
+            elif loop.time() < deadline:  # the first leader has yet to initialize ACLs
+                await sleep(SET_UP_POLL_S)
+                drop_if_abandoned()
+            else:
+                raise NoLeader
+        return caller
+
+    async def catch_up_if_unknown(self, secret: str) -> None:
+        """Wait briefly for a token that may just have been created, before another agent is told that there is none."""
+        if self._stored_token(secret) is None and self._catch_up.is_useful:
+            await self._catch_up.wait()
 
     async def resolve_promptly(self, secret: str) -> ResolvedToken:
         """Resolve a secret for a request that must keep working during an outage (see
         `TokenResolver.resolve_promptly`).
         """
-        if self._primary is None or self._stored_token(secret) is not None:
+        is_judged_here = self._startup.is_needed or self._has_token_table() or self._stored_token(secret) is not None
+        if self._primary is None or is_judged_here:
             return await self.resolve(secret)
         return self.resolve_nowait(secret) or self._reevaluate(await self._primary.tokens.resolve_promptly(secret))
 
@@ -170,17 +200,6 @@ class ServerTokens:
     ) -> Awaitable[T]:
         """Await the call, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
         return self._watch.run_while_authorized(secret, is_authorized, awaitable)
-
-    async def _resolve_after_acl_init(self, secret: str) -> ResolvedToken:
-        """Wait until the first leader has initialized ACLs, then resolve the secret. Raises NoLeader on timeout."""
-        try:
-            async with timeout(self._wait_timeout_s):
-                while True:
-                    await sleep(SET_UP_POLL_S)
-                    if (caller := self.resolve_nowait(secret)) is not None:
-                        return caller
-        except TimeoutError:
-            raise NoLeader from None
 
     def is_lasting(self, secret: str) -> bool:
         """Return whether a secret's permissions can change only through this server's tables, and not over time."""
@@ -205,17 +224,28 @@ class ServerTokens:
     def _stored_token(self, secret: str) -> ACLToken | None:
         return self._store.tables.acl_tokens.get(exact_key(effective_secret(secret)))
 
+    def _has_token_table(self) -> bool:
+        """Return whether ACLs are initialized here, so that a token is missing only if it is unknown or very new."""
+        return self._stores_tokens and self._stored_token(ANONYMOUS) is not None
+
+    def _not_found_error(self) -> TokenNotFound:
+        if self._reports_not_bootstrapped and not acl_reads.bootstrap_index(self._store):
+            return TokenNotFound(NOT_BOOTSTRAPPED_ERROR)
+        return TokenNotFound()
+
     def _look_up(self, secret: str) -> ResolvedToken | None:
         if self._agent_tokens.is_recovery_secret(secret):
             return self._recovery_token
         if self._is_server_token(secret):
             return ResolvedToken(MANAGE_ALL, alias=SERVER_TOKEN.prefix)
+        if self._startup.is_needed:
+            return None
         token = self._stored_token(secret)
         if token is None:
-            if self._stores_tokens and self._store.tables.acl_tokens.get(exact_key(ANONYMOUS)) is not None:
-                if self._reports_not_bootstrapped and not acl_reads.bootstrap_index(self._store):
-                    raise TokenNotFound(NOT_BOOTSTRAPPED_ERROR)
-                raise TokenNotFound
+            if self._has_token_table():
+                if self._catch_up.is_useful:
+                    return None
+                raise self._not_found_error()
             if self._primary is None:
                 return ResolvedToken(self._authorizers.authorizer_for([])) if self._leader_has_acls_off() else None
             caller = self._primary.tokens.resolve_nowait(secret)
@@ -225,7 +255,10 @@ class ServerTokens:
             raise TokenNotFound
         if self._authorizers.is_slow(policy_texts(self._store, token, self._datacenter)):
             return None
-        return self._token_cache.put(secret, (self.resolve_token(token), expires_at_ns))[0]
+        caller = self.resolve_token(token)
+        if self._startup.is_over:
+            self._token_cache.put(secret, (caller, expires_at_ns))
+        return caller
 
     def _reevaluate(self, resolved_token: ResolvedToken) -> ResolvedToken:
         """Re-evaluate a token from the primary datacenter against the current local copies of its

@@ -13,10 +13,11 @@ from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.filters import filter_reply
 from pyconsul_agent.acl.identities import node_identities, service_identities, templated_policies
 from pyconsul_agent.acl.policies import expires_ns
-from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR, ANONYMOUS, ResolvedToken, TokenResolver
+from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR, ANONYMOUS, ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.reset_file import ResetFile
+from pyconsul_agent.server.acl.resolver import ServerTokens
 from pyconsul_agent.server.endpoints.acl.expanded import expand_token
 from pyconsul_agent.server.endpoints.acl.shared import ACLDependencies, ACLService, resolve_links
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler
@@ -64,7 +65,7 @@ def secret_digest(secret: str) -> str:
 class Tokens(ACLService):
     """The `ACL.Token*` endpoints. Writes go through the log of the datacenter that owns the token."""
 
-    def __init__(self, parts: ACLDependencies, resolver: TokenResolver, reset_file: ResetFile, node_name: str) -> None:
+    def __init__(self, parts: ACLDependencies, resolver: ServerTokens, reset_file: ResetFile, node_name: str) -> None:
         super().__init__(parts)
         self._resolver = resolver
         self._reset_file = reset_file
@@ -93,7 +94,9 @@ class Tokens(ACLService):
             reply = ACLTokenResponse(index=index, token=token, source_datacenter=self._datacenter_role.datacenter)
             return self._expand(watch, reply) if request.expanded and not by_secret else reply
 
-        if not by_secret:
+        if by_secret:
+            await self._resolver.catch_up_if_unknown(request.token_id)
+        else:
             await self._require_acl_read(request.token)
         reply = await self._blocking.run(request, query, found=lambda reply: reply.token is not None)
         # Resolve the caller again, because its permissions may have changed while the read was blocked.
