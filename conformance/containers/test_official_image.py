@@ -129,6 +129,8 @@ SCRIPTS = {
     "trap-then-exit": FORWARDING + "wait; wait",
     "trap-then-wait": FORWARDING + "while kill -0 $pid; do wait $pid; done",
     "postponed-trap": f"trap 'echo bye' TERM; {AGENT}; echo ended",
+    "trap-behind-sleep": f"{AGENT} & trap 'kill $!; wait; exit' TERM; while kill -0 $!; do sleep 3; done",
+    "trap-that-only-waits": f"trap wait TERM; {AGENT} & wait",
     "other-user": "exec docker-entrypoint.sh agent -bind=127.0.0.1",
 }
 
@@ -152,6 +154,33 @@ def test_trap_can_use_the_agent_before_it_stops(start_container):
     container = start_container((), ("sh", "-c", script))
     docker("stop", "--time=60", container)
     assert re.search(r"n1 +127.0.0.1:8301 +alive.*Graceful exit completed", docker("logs", container), re.DOTALL)
+
+
+SLOW_APPLICATION = """
+import signal, time, urllib.request
+signals = []
+for name in {names}:
+    signal.signal(signal.Signals[name], lambda *_: signals.append(1))
+signal.pause()
+time.sleep(6)
+print("agent:", urllib.request.urlopen("http://127.0.0.1:8500/v1/agent/self").status, "signals:", len(signals))
+"""
+
+
+@pytest.mark.parametrize(
+    ("shell", "last_command", "names"),
+    [("sh", "wait", ["SIGTERM", "SIGQUIT"]), ("bash", "wait", ["SIGTERM"]), ("sh", "sleep 999; exit", ["SIGTERM"])],
+)
+def test_trap_stops_its_application_before_its_agent(shell, last_command, names, start_container):
+    script = f"""
+        python3 -c "$APPLICATION" & application=$!
+        {AGENT} & agent=$!
+        trap 'kill $application; wait $application; kill $agent; wait $agent; exit' TERM
+        {last_command}
+    """
+    container = start_container(("-e", f"APPLICATION={SLOW_APPLICATION.format(names=names)}"), (shell, "-c", script))
+    docker("stop", "--time=60", container)
+    assert re.search(r"agent: 200 signals: 1\n.*Graceful exit completed", docker("logs", container), re.DOTALL)
 
 
 def test_orphans_of_a_script_are_reaped(official):
