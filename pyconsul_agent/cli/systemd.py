@@ -81,8 +81,8 @@ WantedBy=multi-user.target
 _KILL_MODE_TEXT = """\
 # Signal only the agent, which stops its checks. During a restart, another process holds its sockets.
 KillMode=process
-# An agent that was killed could not stop its scripts. SIGHUP ends them, but not the process with the sockets.
-ExecStopPost=-+/bin/sh -c "test x$$EXIT_CODE = xexited || exec systemctl kill --signal=HUP %n"
+# The agent cannot stop its scripts if it is killed, or if they use sudo. SIGHUP spares the process with the sockets.
+ExecStopPost=-+/bin/sh -c "trap '' HUP; exec systemctl kill --signal=HUP %n"
 """
 _ALIAS_TEXT = f"# Units with After={ALIAS} stop before the agent too.\n{ALIAS_LINE}\n"
 _ENROLLMENT_ASSERTION = (

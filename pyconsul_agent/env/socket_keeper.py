@@ -53,7 +53,7 @@ async def start(path: str, lifetime_s: float) -> socket.socket:
                 [sys.executable, "-I", "-S", "-c", _PROGRAM, str(time.monotonic() + lifetime_s)],
                 os.environ,
                 file_actions=[(os.POSIX_SPAWN_DUP2, mailbox.fileno(), 0), (os.POSIX_SPAWN_DUP2, listener.fileno(), 1)],
-                setsigmask=(signal.SIGHUP,),  # the unit sends it to end the scripts of a killed agent
+                setsigmask=(signal.SIGHUP,),  # the unit sends it to end the agent's remaining scripts
                 setsigdef=(signal.SIGALRM,),
             )
         sender.setblocking(False)
