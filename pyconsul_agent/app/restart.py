@@ -19,18 +19,14 @@ from pyconsul_agent.env.timeouts import poll_until, sleep, timeout, timeout_at
 from pyconsul_agent.errors import NetTimeout, RPCError
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.transport import UNIX_SCHEME, HTTPServer
+from pyconsul_agent.lock_deadlines import RESTART_FINISH_S, RESTART_GRACE_S, RESTART_HOLD_S
 from pyconsul_agent.structs.member import RESTART_TAG
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
-from pyconsul_agent.swim.config import RESTART_GRACE_S
 
 RECORD_FILE = "restart.json"
 KEEPER_SOCKET = "restart.sock"
-HOLD_S = 15.0
-"""The deadline of all holds, from the signal. Even without the grace, no lock is free before 4 s plus its delay."""
 PREPARE_S = 1.5
-FINISH_S = 4.0
-"""How long after the signal the accepted requests may take. A wait at a cut-off agent fails at most this much later."""
 FINISH_DNS_S = 1.0
 REJOIN_S = 5.0
 """How long requests wait for a leader. Without one, the agent must still serve stale reads and its operator."""
@@ -62,7 +58,7 @@ class PlannedRestart:
     async def begin(self, statuses: SavedStatuses) -> None:
         """Announce the restart, finish the applications' requests, and pass their sockets on."""
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + FINISH_S
+        deadline = loop.time() + RESTART_FINISH_S
         if self._options.data_dir:  # otherwise the next process is another node
             # A restored status is not saved again, so a restart right after another waits for the first results.
             first_results = poll_until(lambda: statuses.are_all_confirmed, loop.time() + PREPARE_S)
@@ -83,7 +79,9 @@ class PlannedRestart:
         ports = self._options.ports
         try:
             async with timeout(PREPARE_S):
-                await self._sockets.start_keeping(self._keeper_path, (ports.http, ports.https, ports.dns), HOLD_S)
+                await self._sockets.start_keeping(
+                    self._keeper_path, (ports.http, ports.https, ports.dns), RESTART_HOLD_S
+                )
         except OSError as error:
             self._warn_of_refusals(error)
 
@@ -141,7 +139,7 @@ class PlannedRestart:
             return
         deadline = loop.time()
         if self._signaled_at is not None:
-            deadline += self._signaled_at + HOLD_S - self._env.clock.boottime()
+            deadline += self._signaled_at + RESTART_HOLD_S - self._env.clock.boottime()
         self._reserve_ports()
         has_leader = await self._finds_leader(min(deadline - READ_BACKLOG_S, loop.time() + REJOIN_S))
         if not has_leader:

@@ -33,6 +33,7 @@ from pyconsul_agent.config.fields import (
     tristate,
 )
 from pyconsul_agent.config.origins import Origins
+from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import CheckDefinition
@@ -102,7 +103,7 @@ class Performance(Record, kw_only=True):
 
     raft_multiplier: int = integer(5)
     leave_drain_time: float = duration(5.0, debug="LeaveDrainTime")
-    rpc_hold_timeout: float = duration(7.0, debug="RPCHoldTimeout")
+    rpc_hold_timeout: float = duration(HOLD_TIMEOUT_S, debug="RPCHoldTimeout")
     raft_heartbeat_timeout_s: float = derived(5.0)
     raft_election_timeout_s: float = derived(5.0)
     raft_leader_lease_timeout_s: float = derived(2.5)

@@ -21,6 +21,7 @@ from pyconsul_agent.config.tls import resolve_tls_options
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError, multi_error
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.lock_deadlines import LockDeadlines
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.diagnosis import SEVERITIES
 from pyconsul_agent.structs.notifications import FORMATS, RECEIVERS_MAX
@@ -85,8 +86,20 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
     _validate_notifications(options)
     if warning := receivers_warning(options):
         options = _with_warning(options, warning)
+    if warning := lock_deadlines(options).warning():
+        options = _with_warning(options, warning)
     _validate_unique_addresses(options)
     return _apply_defaults(options)
+
+
+def lock_deadlines(options: Options) -> LockDeadlines:
+    """Return the deadlines of locks in a cluster whose agents all have these options."""
+    return LockDeadlines(
+        hold_timeout_s=options.performance.rpc_hold_timeout,
+        raft_multiplier=options.performance.raft_multiplier,
+        probe_interval_s=options.gossip_lan.probe_interval,
+        suspicion_mult=options.gossip_lan.suspicion_mult,
+    )
 
 
 def start_warnings(options: Options) -> list[str]:

@@ -5,10 +5,8 @@ Durations are in seconds, already scaled by `performance.raft_multiplier` where 
 
 from __future__ import annotations
 
+from pyconsul_agent.lock_deadlines import RAFT_SILENCE_MIN_S
 from pyconsul_agent.structs.base import GoStruct
-
-SILENCE_MIN_S = 1.2
-"""Minimum silence before leadership is lost. A machine may stall for a second just before a heartbeat is due."""
 
 
 class RaftConfig(GoStruct):
@@ -55,11 +53,11 @@ class RaftConfig(GoStruct):
     def scaled(multiplier: int) -> RaftConfig:
         """Return a configuration with Consul's timing for a `performance.raft_multiplier` from 1 to 10.
 
-        compat: at 1 and 2, Consul times out sooner than SILENCE_MIN_S. Reads are unaffected because they have their own
-        lease.
+        compat: at 1 and 2, Consul times out sooner than RAFT_SILENCE_MIN_S. Reads are unaffected because they have
+        their own lease.
         """
         return RaftConfig(
-            heartbeat_timeout_s=max(1.0 * multiplier, SILENCE_MIN_S),
+            heartbeat_timeout_s=max(1.0 * multiplier, RAFT_SILENCE_MIN_S),
             election_timeout_s=1.0 * multiplier,
-            leader_lease_timeout_s=max(0.5 * multiplier, SILENCE_MIN_S),
+            leader_lease_timeout_s=max(0.5 * multiplier, RAFT_SILENCE_MIN_S),
         )

@@ -12,6 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.lock_deadlines import RAFT_JITTER_FRACTION
 from pyconsul_agent.raft import identity, messages, replication
 from pyconsul_agent.raft.quorum import find_server, is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower, clear_leader, set_term
@@ -34,7 +35,7 @@ LAST_MESSAGE_SKEW_S = 0.005
 """The delay that allows for a leader's last message reaching its followers at slightly different times."""
 CAMPAIGN_STAGGER_S = 0.05
 """The interval between the campaigns of followers that detected the same leader failure."""
-TIMER_JITTER_FRACTION = 0.15
+TIMER_JITTER_FRACTION = RAFT_JITTER_FRACTION
 """The random spread of the followers' timers, as a fraction of the heartbeat timeout.
 
 A follower that still has a leader refuses to vote, so an election waits for the slowest member of a quorum. Pre-votes

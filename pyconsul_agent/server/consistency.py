@@ -24,11 +24,11 @@ from collections.abc import Callable
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import Timeout, timeout
 from pyconsul_agent.errors import LeadershipLost, NoLeader, NotLeader, RaftError, RPCError
+from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S
 from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.structs.requests import QueryOptions
 from pyconsul_agent.wire import netrpc
 
-HOLD_TIMEOUT_S = 7.0
 JITTER_FRACTION = 16
 """The divisor for retry jitter: as in Consul, a retry waits a random time of up to 1/16 of the hold timeout.
 

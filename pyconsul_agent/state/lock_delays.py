@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-LOCK_DELAY_MAX_S = 60.0
 _SWEEP_SIZE_MIN = 1024
 
 

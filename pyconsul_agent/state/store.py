@@ -11,13 +11,14 @@ from collections.abc import Callable, Sequence
 from copy import copy
 from typing import Any, TypeVar
 
+from pyconsul_agent.lock_deadlines import LOCK_DELAY_MAX_S
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.key_expiry import Expiry, KeyExpiries
 from pyconsul_agent.state.keys import (
     exact_key,
 )
-from pyconsul_agent.state.lock_delays import LOCK_DELAY_MAX_S, LockDelays
+from pyconsul_agent.state.lock_delays import LockDelays
 from pyconsul_agent.state.recorder import ClearedRows, Recorder, ReplacedRow
 from pyconsul_agent.state.schema import (
     INDEX_TABLE,

@@ -13,8 +13,6 @@ HANDOFF_QUEUE_MAX = 1024
 PUSH_PULL_STREAMS_MAX = 128
 """The maximum number of concurrent incoming push/pulls. The driver closes further ones without responding."""
 PUSH_PULL_SCALE_THRESHOLD = 32
-RESTART_GRACE_S = 15.0
-"""How long a member that has announced its restart is not declared dead."""
 PENDING_ACKS_MAX = 4096
 """The maximum number of pings, including relayed ones, that may await an ack at once."""
 MEMBERS_MAX = 1 << 20

@@ -10,10 +10,11 @@ import random
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
-from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, RESTART_GRACE_S, SwimConfig
+from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, SwimConfig
 from pyconsul_agent.swim.delegate import Delegate
 from pyconsul_agent.swim.effects import (
     Effect,

@@ -10,7 +10,8 @@ from pyconsul_agent.interfaces.http.params import meta_headers, read_fields
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
-from pyconsul_agent.structs.base import Duration
+from pyconsul_agent.lock_deadlines import LOCK_DELAY_S
+from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import (
     SESSION_APPLY,
     SESSION_GET,
@@ -26,7 +27,7 @@ from pyconsul_agent.wire.go.gotypes import parse_duration
 
 SESSION_READ = checked_by_servers("session:read")
 SESSION_WRITE = checked_by_servers("session:write")
-LOCK_DELAY_DEFAULT = Duration(15_000_000_000)
+LOCK_DELAY_DEFAULT = duration(LOCK_DELAY_S)
 LOCK_DELAY_IN_SECONDS_BELOW = 1000
 """A LockDelay below this many nanoseconds is taken as seconds."""
 

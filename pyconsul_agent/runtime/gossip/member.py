@@ -8,6 +8,7 @@ from typing import Any
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S
 from pyconsul_agent.record import Record, field
 from pyconsul_agent.runtime.gossip.keyring_file import KeyringFile
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
@@ -44,7 +45,7 @@ class MemberConfig(Record, kw_only=True):
     """The configured join addresses, which are retried when servers are missing."""
     search_network: bool = False
     """Whether previously known servers are also searched for by name and by a query to the local network."""
-    hold_timeout_s: float = 7.0
+    hold_timeout_s: float = HOLD_TIMEOUT_S
     acl: ACLSettings | None = None
     """The ACL settings, or None if ACLs are disabled."""
 

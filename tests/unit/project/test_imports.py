@@ -22,6 +22,7 @@ ALLOWED: dict[str, set[str]] = {
     "backoff": set(),
     "bounded": set(),
     "hostport": set(),
+    "lock_deadlines": set(),
     "patterns": set(),
     "rate": set(),
     "record": set(),
@@ -234,11 +235,21 @@ FOLDERS: dict[str, set[str]] = {
     "sim.raft": {"sim"},
     "wire.go": set(),
 }
-FOR_EVERYBODY = {"backoff", "bounded", "capabilities", "error_codes", "hostport", "patterns", "rate", "record"}
+FOR_EVERYBODY = {
+    "backoff",
+    "bounded",
+    "capabilities",
+    "error_codes",
+    "hostport",
+    "lock_deadlines",
+    "patterns",
+    "rate",
+    "record",
+}
 SEES_EVERYTHING = {"sim", "simulate", "__main__", "__init__"}
 PURE = {"structs", "wire", "swim", "serf", "raft", "state", "fsm", "acl", "query", "watch", "xds"}
 PURE_MODULES = {
-    "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
+    "lock_deadlines", "config.merge", "agent.local", "agent.cache_table", "agent.checks.status",
     "ops.monitoring.kinds", "ops.monitoring.findings.ledger", "ops.monitoring.findings.rules",
     "agent.outgoing.response_parser", "agent.outgoing.proxies", "agent.outgoing.request", "agent.outgoing.url",
     "server.peering.findings", "server.peering.instances", "server.peering.stream",
