@@ -13,8 +13,11 @@ from conformance.differences.outages import CALM_S, CLIENT, RECOVERY_S, SERVERS
 from pyconsul_agent.raft.quorum import voters
 from pyconsul_agent.sim.cluster import Cluster
 
-PARTITIONS = ("leader", "follower", "client", "client and follower", "client and leader")
+ONE_WAY_CUTS = ("follower, only calls", "client and follower, only calls")
+"""Only their connections to the others' server ports are dropped. Raft and gossip still work."""
+PARTITIONS = ("leader", "follower", "client", "client and follower", "client and leader", *ONE_WAY_CUTS)
 """Who is cut off. The holder uses the first of these agents."""
+SERVER_PORT = 8300
 RIVAL_PAUSE_S = 0.1
 
 
@@ -32,10 +35,14 @@ async def cut_off(machines: SimulatedMachines, partition: str) -> Takeover:
     await asyncio.sleep(CALM_S)
     leader = cluster.leader.name
     names = {"leader": leader, "follower": next(name for name in SERVERS if name != leader), "client": CLIENT}
-    minority = [names[role] for role in partition.split(" and ")]
+    minority = [names[role] for role in partition.partition(",")[0].split(" and ")]
     majority = [name for name in cluster.nodes if name not in minority]
     holder, rival = (Api(machines.site.net, machines.site.addresses[side[0]]) for side in (minority, majority))
     path = f"/v1/kv/locks/{partition.replace(' ', '-')}"
+    if partition in ONE_WAY_CUTS and CLIENT in minority:  # make the client use this follower
+        for name in majority:
+            cluster.world.network.block_port(CLIENT, name, SERVER_PORT)
+        await asyncio.sleep(CALM_S)
     session = (await holder.json("PUT", "/v1/session/create", {"TTL": f"{SESSION_TTL_S}s"}))["ID"]
     rival_session = (await rival.json("PUT", "/v1/session/create", {}))["ID"]
     assert await holder.json("PUT", f"{path}?acquire={session}")
@@ -45,11 +52,20 @@ async def cut_off(machines: SimulatedMachines, partition: str) -> Takeover:
         await asyncio.sleep(cluster.world.draw(partition).uniform(1, SESSION_TTL_S / 2))
         for inside in minority:
             for outside in majority:
-                cluster.world.network.cut(cluster.nodes[inside].host, cluster.nodes[outside].host)
+                if partition in ONE_WAY_CUTS:
+                    drop_calls(cluster, inside, outside)
+                else:
+                    cluster.world.network.cut(inside, outside)
         cut_at = now()
         acquired_at = await _acquire(rival, path, rival_session)
     cluster.heal()
     return Takeover(max(monitor.result() for monitor in monitors) - cut_at, acquired_at - cut_at)
+
+
+def drop_calls(cluster: Cluster, caller: str, server: str) -> None:
+    """Drop the packets of all connections from one agent to a server's port, as a firewall's rule would."""
+    cluster.world.network.block_port(caller, server, SERVER_PORT, include_established=False)
+    cluster.world.network.stall_connections(caller, server, SERVER_PORT)
 
 
 def _is_whole(cluster: Cluster) -> bool:

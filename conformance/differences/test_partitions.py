@@ -4,9 +4,11 @@ import pytest
 
 from conformance.differences.outage_machines import SimulatedMachines
 from conformance.differences.partitions import PARTITIONS, cut_off
+from pyconsul_agent.lock_deadlines import LockDeadlines
 from pyconsul_agent.sim.world import World
 
-WAIT_FAILS_WITHIN_S = 18.0
+DEADLINES = LockDeadlines()
+RAFT_NOTICES_WITHIN_S = DEADLINES.leader_silence_s + DEADLINES.hold_timeout_s + 1
 
 
 def simulate(seed, agent_count):
@@ -35,4 +37,6 @@ def test_holder_stops_before_its_rival_starts(agent_count, seed_count):
         print(f"| {agent_count} | {partition} | {ranges} |")
     for seed, run in runs.items():
         for partition, takeover in run.items():
-            assert 0 < takeover.holder_stops_s < min(WAIT_FAILS_WITHIN_S, takeover.rival_starts_s), (seed, partition)
+            assert 0 < takeover.holder_stops_s <= DEADLINES.holder_stops_s, (seed, partition)
+            assert takeover.rival_starts_s >= DEADLINES.rival_starts_s > DEADLINES.holder_stops_s, (seed, partition)
+        assert run["follower"].holder_stops_s < RAFT_NOTICES_WITHIN_S, seed

@@ -12,7 +12,6 @@ import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
-from pyconsul_agent.client.leader_contact import LeaderContact
 from pyconsul_agent.client.leader_hint import LeaderHint
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
 from pyconsul_agent.env.base import Clock
@@ -37,6 +36,8 @@ from pyconsul_agent.errors import (
     as_rpc_error,
 )
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S, LockDeadlines
+from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup
 from pyconsul_agent.runtime.rpc.shared_dials import HEAD_START_S
@@ -50,7 +51,6 @@ ReplyT = TypeVar("ReplyT")
 
 AskSnapshot = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 
-HOLD_TIMEOUT_S = 7.0
 JITTER_FRACTION = 16
 PING_TIMEOUT_S = 10.0
 
@@ -85,7 +85,8 @@ class Router:
         self._leader_hint = LeaderHint(self._list, self._ask_leader, log)
         self.probable_leader = self._leader_hint.server
         """Returns the server for a call that only the leader can serve."""
-        self.leader_contact = LeaderContact(lambda: self._list.servers, self._ask_leader, hold_timeout_s, log)
+        search_s = LockDeadlines(hold_timeout_s).client_search_s
+        self.leader_contact = LeaderContact(lambda: self._list.servers, self._ask_leader, search_s, log)
         self._tasks = TaskOwner(log)
         self._timed_out_at = -math.inf
         pool.on_server_stopped = self._try_last

@@ -9,10 +9,14 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.lock_deadlines import CONTACT_SEARCH_S_MIN, LockDeadlines
 from pyconsul_agent.runtime.raft.driver import RaftNode
+from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.structs.methods import STATUS_PING, Empty
+from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty
+from pyconsul_agent.structs.requests import DCSpecificRequest
 
 STALL_THRESHOLD_S = 5.0
 """How long a follower may wait for its disk or for entries before it forwards stale reads to the leader."""
@@ -60,11 +64,34 @@ class StateWatch:
             was_usable = self.is_usable()
 
 
+def make_leader_contact(core: Core) -> LeaderContact[str]:
+    """Return a server's check of its contact with the leader.
+
+    Raft is no evidence for that: the leader opens Raft's connections, and a firewall may drop only the follower's.
+    """
+    raft = core.raft
+    config = core.config
+
+    async def ask_leader(address: str) -> str:
+        if raft.is_leader:
+            return address
+        leader = core.directory.server_at(address)
+        if leader is None:
+            return ""
+        return await core.pool.call(leader, STATUS_LEADER, DCSpecificRequest(datacenter=config.datacenter))
+
+    search_s = LockDeadlines(config.hold_timeout_s, config.raft_multiplier).follower_search_s
+    return LeaderContact(lambda: [raft.leader_address], ask_leader, search_s, core.log)
+
+
 class LeaderPortWatch:
     """Checks that this follower can forward calls to the leader, and reports through raft if it cannot."""
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: Core, contact: LeaderContact[str]) -> None:
         self._core = core
+        self._contact = contact
+        self._silent_since: float | None = None
+        """When the first of the consecutive pings was sent that the forwarding connection left unanswered."""
 
     async def run(self) -> None:
         """Ping the leader until cancelled."""
@@ -82,12 +109,14 @@ class LeaderPortWatch:
                 if reported_id:
                     unreachable_count += 1
                 watched_id = leader_id
+                self._silent_since = None
                 reached_at = now()
                 reported_id = ""
             if leader is None:
                 reached_at = now()
                 reported_id = ""
             elif await self._is_reachable(leader):
+                self._contact.confirm()
                 reached_at = now()
                 reported_id = ""
                 unreachable_count = 0
@@ -105,13 +134,23 @@ class LeaderPortWatch:
     async def _is_reachable(self, leader: ServerAddress) -> bool:
         """Ping the leader on the forwarding connection, then on a new one in case the first is merely congested."""
         core = self._core
+        now = core.env.clock.monotonic
+        if self._silent_since is None:
+            self._silent_since = now()
         if await self._ping_leader(core.pool, leader):
+            self._silent_since = None
             return True
         new_pool = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
         try:
-            return await self._ping_leader(new_pool, leader)
+            is_reachable = await self._ping_leader(new_pool, leader)
         finally:
             await new_pool.close()
+        # Only the old connection is dead, as after a firewall lost its state. The queries on it must be sent again,
+        # or they would hang while the contact counts as confirmed.
+        if is_reachable and now() - self._silent_since >= CONTACT_SEARCH_S_MIN:
+            self._silent_since = None
+            core.pool.abort_if_silent(endpoint(leader.host, leader.port))
+        return is_reachable
 
     async def _ping_leader(self, pool: RPCPool, leader: ServerAddress) -> bool:
         try:

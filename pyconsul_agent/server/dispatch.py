@@ -37,6 +37,7 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.record import Record, fields, replace
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
+from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup, watches_leader
 from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.encoded_replies import EncodedReplies
@@ -88,6 +89,7 @@ class Dispatcher:
     * `strip_local_token`: prepares a request for another datacenter.
     * `off`: maps each disabled service to the error for its callers.
     * `admit_large`: authorizes a caller before its large request is decoded.
+    * `leader_contact`: fails the forwarded reads that a lock may depend on, if the leader cannot be called.
     """
 
     def __init__(
@@ -107,6 +109,7 @@ class Dispatcher:
         write_gate: WriteGate | None = None,
         replies: ReplyDecoder | None = None,
         budget: CacheBudget | None = None,
+        leader_contact: LeaderContact[str] | None = None,
     ) -> None:
         self._endpoints = {endpoint.method.name: Endpoint(endpoint.method, guard(endpoint)) for endpoint in endpoints}
         self._leader_local_reads = frozenset(
@@ -121,6 +124,7 @@ class Dispatcher:
         self._leadership = consistency.leadership
         self._forwarder = forwarder
         self._leader_wait = wait
+        self._leader_contact = leader_contact
         self._datacenter = datacenter
         self._primary_datacenter = primary_datacenter or datacenter
         self._gate = write_gate or WriteGate()
@@ -314,7 +318,8 @@ class Dispatcher:
             # compat: Consul holds the call. Failing it lets the sender retry on another server, which may be able to
             # serve it.
             raise NoLeader
-        return await self._serve_at_leader(endpoint, request, body)
+        retries = Retries(request, asyncio.get_running_loop().time())
+        return await self._serve_at_leader(endpoint, request, body, retries, self._leader_contact)
 
     @property
     def _has_state(self) -> bool:
@@ -357,17 +362,29 @@ class Dispatcher:
             request, body = _next_attempt(retries, request, body)
             timeout_s = 0.0
 
-    async def _serve_at_leader(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
-        """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout."""
-        retries = Retries(request, asyncio.get_running_loop().time())
+    async def _serve_at_leader(
+        self,
+        endpoint: Endpoint,
+        request: Any,
+        body: bytes | None,
+        retries: Retries[Any],
+        contact: LeaderContact[str] | None,
+    ) -> Any:
+        """Serve the call here if this server leads, or else forward it. Wait for a leader up to the hold timeout.
+
+        Once a read that watches the leader has to be forwarded, `contact` guards all of its remaining attempts.
+        """
         while True:
             if self._gate.is_closed or self._readiness.is_stray():
                 raise NoLeader
+            is_leader = self._leadership.is_leader
+            if contact is not None and not is_leader and endpoint.method.is_read and watches_leader(request):
+                return await contact.guard(self._serve_at_leader(endpoint, request, body, retries, None))
             # Take the version before the attempt. If a leader is elected while the attempt is failing, the notification
             # precedes the pause below, which must then return immediately.
             seen_version = self._leader_wait.notifier.version
             try:
-                if self._leadership.is_leader:
+                if is_leader:
                     return await self._serve_as_leader(endpoint, request)
                 body = _encoded_request(request, body)
                 if not (endpoint.method.is_read and (request.min_query_index or watches_leader(request))):

@@ -29,7 +29,7 @@ from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
 from pyconsul_agent.server.additions import EnrollmentFactory, MonitoredParts, SaveBackup, ServerMonitoring
 from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
-from pyconsul_agent.server.availability import LeaderPortWatch, StateWatch
+from pyconsul_agent.server.availability import LeaderPortWatch, StateWatch, make_leader_contact
 from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
 from pyconsul_agent.server.config import ServerConfig
 from pyconsul_agent.server.consistency import Consistency, LeaderWait
@@ -100,6 +100,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._tasks = TaskOwner(log)
         self.machine = core.machine
         self._leader_wait = LeaderWait(env.random, config.hold_timeout_s)
+        self._leader_contact = make_leader_contact(core)
         self._state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
         self._readiness = ServerReadiness(core.raft, self._state_watch)
         session_timers = SessionTimers()
@@ -219,6 +220,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             write_gate=core.write_gate,
             replies=core.pool.decoder,
             budget=core.env.memory.caches,
+            leader_contact=self._leader_contact,
         )
 
     def _make_gauges(self, core: Core, session_timers: SessionTimers) -> ServerGauges:
@@ -395,7 +397,8 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._tasks.start(self.monitoring.run(), "problem monitor")
         self._tasks.start(self._state_watch.run(), "state watch")
         self._tasks.start(self._quota.run(), "storage quota")
-        self._tasks.start(LeaderPortWatch(self._core).run(), "leader port watch")
+        self._tasks.start(LeaderPortWatch(self._core, self._leader_contact).run(), "leader port watch")
+        self._tasks.start(self._leader_contact.run(), "leader contact")
         # Leader duties need the gossip pool, so they start only now, even if this server was elected earlier.
         self._raft.on_leadership(self._leader.leadership)
         if self._raft.is_leader:

@@ -74,6 +74,7 @@ class SimNetwork:
         self._links: dict[tuple[str, str], LinkOptions] = {}
         self._cut_links: dict[tuple[str, str], None] = {}
         self._blocked_ports: dict[tuple[str, str, int], None] = {}
+        self.stalled_ends: set[SimTransport] = set()
         self._partition_by_host: dict[str, int] = {}
         self._transports: dict[SimTransport, float | None] = {}  # maps to the time when the path broke, if it has
         self._context = contextvars.Context()
@@ -157,11 +158,20 @@ class SimNetwork:
         target = self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
         if include_established:
-            for transport in list(self._transports):
-                peer_transport = transport.pipe.receiver
-                if transport.host is source and peer_transport.host is target and transport.peer[1] == port:
-                    for end in (transport, peer_transport):
-                        self.call_later(0.0, end.receive, RST)
+            for end in self._connection_ends(source, target, port):
+                self.call_later(0.0, end.receive, RST)
+
+    def stall_connections(self, a: str | SimHost, b: str | SimHost, port: int) -> None:
+        """Silently drop the packets of the connections that `a` has now to a port on `b`."""
+        self.stalled_ends.update(self._connection_ends(self.find(a), self.find(b), port))
+
+    def _connection_ends(self, source: SimHost, target: SimHost, port: int) -> list[SimTransport]:
+        ends = []
+        for transport in self._transports:
+            peer_transport = transport.pipe.receiver
+            if transport.host is source and peer_transport.host is target and transport.peer[1] == port:
+                ends += [transport, peer_transport]
+        return ends
 
     def partition(self, groups: Iterable[Iterable[str | SimHost]]) -> None:
         """Partition the network so that hosts can reach only their own group. Unlisted hosts form one more group."""
@@ -169,8 +179,9 @@ class SimNetwork:
         self.changed()
 
     def heal(self) -> None:
-        """Undo all cuts, blocked ports and partitions."""
+        """Undo all cuts, blocked ports, stalls and partitions."""
         self._blocked_ports.clear()
+        self.stalled_ends.clear()
         self._cut_links.clear()
         self._partition_by_host.clear()
         self.changed()

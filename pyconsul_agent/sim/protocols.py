@@ -18,6 +18,7 @@ class Network(Protocol):
     loop: SimLoop
     random: random.Random
     groups: dict[Address, list[Any]]
+    stalled_ends: set[Any]
 
     def reaches(self, a: SimHost, b: SimHost) -> bool: ...
     def latency(self, a: SimHost, b: SimHost) -> float: ...

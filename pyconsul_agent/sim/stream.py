@@ -58,7 +58,8 @@ class Pipe:
         self._stalled_count = 0
 
     def _is_reachable(self) -> bool:
-        return self._network.reaches(self.sender.host, self.receiver.host)
+        network = self._network
+        return self.sender not in network.stalled_ends and network.reaches(self.sender.host, self.receiver.host)
 
     def transit(self, item: bytes | object) -> None:
         network = self._network

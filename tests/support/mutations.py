@@ -404,7 +404,7 @@ MUTANTS = (
     Mutant("peer_adds_a_root_to_another_domain", "xds/peers.py", "set.intersection(", "set.union(", "gateways"),
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),
     # --- locks in partitions and planned restarts ---------------------------------------------------------------
-    Mutant("cut_off_client_keeps_waiting", "client/leader_contact.py", "limit.reschedule(loop.time())", "pass", "partitions"),
+    Mutant("cut_off_client_keeps_waiting", "runtime/rpc/leader_contact.py", "limit.reschedule(loop.time())", "pass", "partitions"),
     Mutant("cut_off_leader_keeps_waiting", "server/blocking.py", "self._store.watchers.wake_all()", "pass", "partitions"),
     Mutant("cut_off_follower_keeps_waiting", "server/consistency.py", "if address != target]", 'if address not in ("", target)]', "partitions"),
     Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "self._http.fail_consistent_reads()", "pass", "planned restarts"),

@@ -91,3 +91,19 @@ def test_stale_wait_goes_on_at_a_leader_that_is_cut_off():
         assert (await wait).body == b"held"
 
     run_example(scenario)
+
+
+def test_wait_at_a_follower_moves_from_a_dead_connection_to_a_new_one():
+    async def scenario(run):
+        follower, leader = run.follower(), run.cluster.leader
+        await run.put(leader.name, "lock", "held")
+        index = (await run.ask(follower.name, "GET", "/v1/kv/lock")).headers["x-consul-index"]
+        path = f"/v1/kv/lock?raw&consistent&index={index}"
+        wait = asyncio.create_task(run.ask(follower.name, "GET", path, timeout_s=15))
+        await asyncio.sleep(1)
+        run.world.network.stall_connections(follower.host, leader.host, 8300)
+        await run.put(leader.name, "lock", "lost")
+        assert (await wait).body == b"lost"
+        run.cluster.heal()
+
+    run_example(scenario)

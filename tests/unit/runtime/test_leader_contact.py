@@ -1,18 +1,19 @@
-"""A client agent's waits fail when no server reports a leader, and only then."""
+"""An agent's waits fail when no server reports a leader, and only then."""
 
 import asyncio
 
 import pytest
 
-from pyconsul_agent.client.leader_contact import LeaderContact
 from pyconsul_agent.errors import NoLeader
+from pyconsul_agent.lock_deadlines import LockDeadlines
+from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.sim.world import World
 from tests.support.memory_net import Recorder
 
 
 def wait_a_minute(ask_leader):
     async def scenario():
-        contact = LeaderContact(lambda: ["first", "second"], ask_leader, 7.0, Recorder())
+        contact = LeaderContact(lambda: ["first", "second"], ask_leader, LockDeadlines().client_search_s, Recorder())
         async with asyncio.TaskGroup() as group:
             checks = group.create_task(contact.run())
             try:

@@ -1,8 +1,7 @@
-"""Fails a client agent's waits when it has lost contact with the leader (docs/internals/rpc.md#partitions).
+"""Fails an agent's waits when it has lost contact with the leader (docs/internals/rpc.md#partitions).
 
-The holder of a lock learns of its loss only through a blocking query. In a partition, that query receives nothing: no
-reply, and no error either. On the other side, gossip declares this agent failed after about 5 s, and the lock is free
-again when the default lock delay of 15 s is over. The query must have failed by then.
+In a partition, a blocking query receives nothing: no reply, and no error either. `lock_deadlines` says why it must
+fail, and by when. A client asks all servers for the leader, and a follower asks the leader itself.
 
 Timeouts of single attempts cannot promise that, because a query may try several silent servers in turn, and then wait
 at a server that is cut off too. So one check covers all waits, wherever they are.
@@ -11,43 +10,42 @@ at a server that is cut off too. So one check covers all waits, wherever they ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.client.leader_hint import AskLeader
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.ticks import next_tick_at
+from pyconsul_agent.env.ticks import TICK_S, next_tick_at
 from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import NoLeader, RPCError
-from pyconsul_agent.runtime.rpc.pool import ServerAddress
+from pyconsul_agent.lock_deadlines import CONTACT_INTERVAL_S, CONTACT_RETRY_S
 
 ReplyT = TypeVar("ReplyT")
-
-PAUSE_S = 2.0
-"""The pause between two checks. It lasts until the tick after that."""
-RETRY_S = 0.5
-SEARCH_S_MIN = 8.0
-"""How long a slow server may take, even with a short `rpc_hold_timeout`."""
+ServerT = TypeVar("ServerT")
 
 
-class LeaderContact:
+class LeaderContact(Generic[ServerT]):
     """Checks that some server reports a leader, for as long as a call depends on that."""
 
     def __init__(
-        self, servers: Callable[[], Sequence[ServerAddress]], ask_leader: AskLeader, hold_timeout_s: float, log: Log
+        self,
+        servers: Callable[[], Sequence[ServerT]],
+        ask_leader: Callable[[ServerT], Awaitable[str]],
+        search_s: float,
+        log: Log,
     ) -> None:
         self._servers = servers
         self._ask_leader = ask_leader
-        self._search_s = max(SEARCH_S_MIN, hold_timeout_s + 2 * RETRY_S)
+        self._search_s = search_s
+        self._check_at = 0.0
         self._log = log
         self._limits: dict[Timeout, None] = {}
         self._call_started = Notifier()
         self._leader_reported = asyncio.Event()
         self._questions = TaskOwner(log)
-        self._asked_servers: set[ServerAddress] = set()
+        self._asked_servers: set[ServerT] = set()
         """The servers whose response is outstanding."""
 
     async def guard(self, call: Coroutine[Any, Any, ReplyT]) -> ReplyT:
@@ -65,19 +63,34 @@ class LeaderContact:
         finally:
             self._limits.pop(limit, None)
 
+    def confirm(self) -> None:
+        """Record that the leader has responded to another call, which saves a check."""
+        self._leader_reported.set()
+        self._schedule_check()
+
+    def _schedule_check(self) -> None:
+        self._check_at = next_tick_at() + CONTACT_INTERVAL_S - TICK_S
+
     async def run(self) -> None:
         """Check the contact until cancelled."""
         loop = asyncio.get_running_loop()
         while True:
             await self._call_started.until(lambda: self._limits)
-            await sleep(next_tick_at() + PAUSE_S - loop.time())
+            self._schedule_check()
+            await self._wait_for_check()
             if not self._limits or await self._find_leader():
                 continue
             limits, self._limits = self._limits, {}
             if limits:
-                self._log.warn("no server reports a leader, failing the queries that need one", queries=len(limits))
+                self._log.warn("no contact with a leader, failing the queries that need one", queries=len(limits))
             for limit in limits:
                 limit.reschedule(loop.time())
+
+    async def _wait_for_check(self) -> None:
+        reached_at = None
+        while reached_at != self._check_at:  # `confirm` has postponed the check
+            reached_at = self._check_at
+            await sleep(reached_at - asyncio.get_running_loop().time())
 
     async def _find_leader(self) -> bool:
         """Ask the preferred server, and then all servers repeatedly. Return whether any reports a leader in time."""
@@ -92,7 +105,7 @@ class LeaderContact:
                         self._asked_servers.add(server)
                         self._questions.start(self._ask(server), "leader contact")
                 with suppress(TimeoutError):
-                    async with timeout(RETRY_S):
+                    async with timeout(CONTACT_RETRY_S):
                         await self._leader_reported.wait()
                 servers = self._servers()
         finally:
@@ -100,7 +113,7 @@ class LeaderContact:
             self._asked_servers.clear()
         return self._leader_reported.is_set()
 
-    async def _ask(self, server: ServerAddress) -> None:
+    async def _ask(self, server: ServerT) -> None:
         try:
             if await self._ask_leader(server):
                 self._leader_reported.set()
