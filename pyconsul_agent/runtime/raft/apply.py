@@ -112,6 +112,8 @@ class Applier:
         self._is_backlog_full = False
         self.index = 0
         """The last applied index; 0 until a stored snapshot has been restored."""
+        self.idle_index = 0
+        """The last applied index at which no further entries were queued."""
         self.term = 0
         """The term of the last applied entry."""
         self.first_barrier = LogEntry()
@@ -177,6 +179,8 @@ class Applier:
             batch = self._queue[0]
             await self._apply(batch.committed)
             self._queue.popleft()
+            if not self.backlog:
+                self.idle_index = self.index
             self.done_count += 1
             for ticket_result in batch.answers:
                 self._complete_ticket(ticket_result)
@@ -231,6 +235,7 @@ class Applier:
     def skip_to_snapshot(self, index: int, term: int) -> None:
         """Record that a snapshot at (index, term) has replaced the state."""
         self.index, self.term = index, term
+        self.idle_index = index
         self.bytes.clear_checkpoints()
         self.on_jump(index)
         self._results.clear()

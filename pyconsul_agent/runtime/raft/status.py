@@ -81,8 +81,11 @@ class RaftStatus:
 
     @property
     def has_caught_up(self) -> bool:
-        """Whether this server has caught up with the cluster at least once since startup."""
-        return 0 < self._raft.caught_up_index <= self._applier.index
+        """Whether this server has caught up with the cluster at least once since startup.
+
+        A replay takes seconds, in which the cluster commits more. At `caught_up_index`, the state is still that old.
+        """
+        return 0 < self._raft.caught_up_index <= self._applier.idle_index
 
     @property
     def has_applied_earlier_terms(self) -> bool:
