@@ -90,7 +90,11 @@ class Observations:
 
 
 class Failed(Exception):
-    """A request got no response, or an error."""
+    """A request got no response, or an error. `status` is 0 without a response."""
+
+    def __init__(self, text: str, status: int = 0) -> None:
+        super().__init__(text)
+        self.status = status
 
 
 class Api:
@@ -112,7 +116,8 @@ class Api:
         except NoAnswer as error:
             raise Failed(f"{method} {path}: {error}") from error
         if response.status != 200:
-            raise Failed(f"{method} {path}: {response.status} {response.body[:200].decode(errors='replace')}")
+            text = response.body[:200].decode(errors="replace")
+            raise Failed(f"{method} {path}: {response.status} {text}", response.status)
         return response
 
     async def json(self, method: str, path: str, body: Any = b"") -> Any:

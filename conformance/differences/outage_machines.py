@@ -12,7 +12,7 @@ from pathlib import Path
 from conformance.differences.applications import Api, Failed
 from conformance.differences.outages import CLIENT, REMOTE_SERVER, SERVERS, Site, configuration
 from pyconsul_agent.env.real_net import RealNet
-from pyconsul_agent.sim.cluster import Cluster
+from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from tests.support import programs
@@ -128,3 +128,35 @@ class SimulatedMachines:
 
     def _set_machine_up(self, name: str, *, is_up: bool) -> None:
         self.cluster.world.network.set_up(self.cluster.nodes[name].host, is_up)
+
+
+class EnrolledMachines(SimulatedMachines):
+    """The cluster of the production guide, in virtual time. Call `enroll` first."""
+
+    def __init__(self, world: World) -> None:
+        self.cluster = Cluster(world)
+
+    async def enroll(self) -> None:
+        """Create the cluster on the first server, and join the other machines with tokens."""
+        world = self.cluster.world
+        addresses = _addresses("10.0.0")
+        settings = {"ports": {"dns": 8600}, "present_version": "latest"}
+        first = self.cluster.add(SERVERS[0], addresses[SERVERS[0]], server=True, **settings)
+        first.init = True
+        first.start()
+        files = make_env(world, first.host).files
+        await self.cluster.until("admin.token", lambda: files.exists(f"{DATA_DIR}/admin.token"), 30)
+        token = files.read(f"{DATA_DIR}/admin.token").decode().strip()
+        self.site = Site(make_env(world, world.host("10.0.0.200")).net, addresses, token)
+        api = Api(self.site.net, first.ip, token=token)
+        for name in (*SERVERS[1:], CLIENT):
+            role = "client" if name == CLIENT else "server"
+            created = await api.json("POST", "/v1/operator/enrollment/tokens", {"Subject": role, "TTL": 3600})
+            node = self.cluster.add(name, addresses[name], server=role == "server", retry_join=[first.ip], **settings)
+            node.join_token = created["Token"]
+            node.start()
+
+    async def restart(self, name: str) -> None:
+        """Restart an agent as our unit does, except that no sockets are kept."""
+        await self.cluster.nodes[name].stop(for_restart=True)
+        await self.start(name)

@@ -19,6 +19,7 @@ from conformance.differences.applications import (
     now,
     publish,
 )
+from conformance.differences.busy_applications import BusyApplications
 from pyconsul_agent.env.base import Net
 from tests.support.waiting import eventually
 
@@ -100,10 +101,17 @@ class Scenario:
 
     @contextlib.asynccontextmanager
     async def running(
-        self, agents: tuple[str, ...], idle_s: float = IDLE_S, client_node: str = CLIENT
+        self,
+        agents: tuple[str, ...],
+        idle_s: float = IDLE_S,
+        client_node: str = CLIENT,
+        busy_agents: tuple[str, ...] = (),
     ) -> AsyncIterator[None]:
-        """Run the applications at these agents. They only wait for `idle_s`, and then also write."""
-        await self._wait_until_healthy()
+        """Run the applications at these agents. They only wait for `idle_s`, and then also write.
+
+        `busy_applications` run at `busy_agents`, which may be down at times. They need ACLs.
+        """
+        await self.wait_until_healthy()
         await self.api.call("PUT", "/v1/catalog/register", {"Node": "external", "Address": "192.0.2.99"})
         await publish(self.api, "quiet", 1)
         await publish(self.api, "watched", 1)
@@ -118,6 +126,9 @@ class Scenario:
             for name in agents:
                 node = name if name == STEADY_SERVER else client_node
                 loops = Applications(name, self._api_at(name), node, self._seen).loops()
+                tasks += [group.create_task(loop) for loop in loops]
+            for name in busy_agents:
+                loops = BusyApplications(name, self._api_at(name), self._api_at(CLIENT), self._seen).loops()
                 tasks += [group.create_task(loop) for loop in loops]
             await asyncio.sleep(idle_s)
             self._seen.is_writing.set()
@@ -139,7 +150,7 @@ class Scenario:
         self._seen.write_pause_s = self._burst_pause_s
         await asyncio.sleep(self._pause_s + BURST_S)
         await asyncio.gather(act(), self._end_burst(), self._change_and_wait())
-        await self._wait_until_healthy()
+        await self.wait_until_healthy()
         await self._change_and_wait()
         outcome, self._seen.outcome = self._seen.outcome, Outcome()
         return outcome
@@ -195,7 +206,7 @@ class Scenario:
         while (leader := await self._leader()) == STEADY_SERVER:
             await self.api.call("POST", "/v1/operator/raft/transfer-leader")
             await asyncio.sleep(CALM_S)
-            await self._wait_until_healthy()
+            await self.wait_until_healthy()
             self._seen.outcome = Outcome()
         return leader if role == "leader" else next(name for name in SERVERS if name not in (leader, STEADY_SERVER))
 
@@ -203,7 +214,7 @@ class Scenario:
         servers = (await self.api.json("GET", "/v1/operator/raft/configuration"))["Servers"]
         return next(server["Node"] for server in servers if server["Leader"])
 
-    async def _wait_until_healthy(self) -> None:
+    async def wait_until_healthy(self) -> None:
         async def is_healthy() -> bool:
             for name in SERVERS:
                 await self._api_at(name).call("GET", "/v1/catalog/nodes")

@@ -1,20 +1,25 @@
 """What applications that never retry notice of a server's outage: beside Consul 1.16.4, and in virtual time."""
 
 import asyncio
+import operator
 import os
+from contextlib import closing
 from functools import partial
 
 import pytest
 
 from conformance.differences.agents import BINARIES, LATER
-from conformance.differences.outage_machines import RealMachines, SimulatedMachines
+from conformance.differences.applications import Api
+from conformance.differences.outage_machines import EnrolledMachines, RealMachines, SimulatedMachines
 from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, SERVERS, STEADY_SERVER, Scenario, table
 from pyconsul_agent.sim.world import World
+from tests.sim.enrollment_support import seeded_keys, simulated_dates
 from tests.support.addresses import claimed_net, worker_ip
 from tests.support.processes import OURS
 from tests.support.programs import Missing
+from tests.support.slow_replay import slow_replay
 from tests.support.tiers import seed_params
-from tests.support.waiting import SLOWNESS
+from tests.support.waiting import SLOWNESS, eventually
 
 AGENTS = (STEADY_SERVER, CLIENT, REMOTE_SERVER)
 UNPLANNED = ("crashes", "pauses")
@@ -80,6 +85,39 @@ def test_rolling_restarts_are_not_noticed_in_either_datacenter(seed):
         world.run(whole(SimulatedMachines(world)))
 
 
+def simulate_enrolled(seed, steady_agents, cause_events):
+    """Run all applications on the recommended cluster. Their own writes make its log take seconds to replay."""
+
+    async def whole(machines):
+        await machines.enroll()
+        scenario = Scenario(machines.site, pause_s=1.0, burst_pause_s=0.05)
+        async with scenario.running(steady_agents, idle_s=1, busy_agents=(*SERVERS, CLIENT)):
+            await cause_events(scenario, machines)
+        await machines.cluster.stop()
+        assert machines.cluster.bug_log_lines == []
+
+    with World(seed) as world, seeded_keys(world), simulated_dates(), slow_replay(0.2):
+        world.run(whole(EnrolledMachines(world)))
+
+
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=5))
+def test_rolling_restarts_of_an_enrolled_cluster_give_no_wrong_response(seed):
+    async def restart_servers(scenario, machines):
+        for name in SERVERS:
+            assert_as_promised(f"{name} restarts", await scenario.observe(partial(machines.restart, name)))
+
+    simulate_enrolled(seed, (CLIENT,), restart_servers)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("event", EVENTS[:-1])
+def test_applications_of_an_enrolled_cluster_notice_only_what_is_promised(event):
+    async def cause(scenario, machines):
+        assert_as_promised(event, await scenario.cause(event, machines))
+
+    simulate_enrolled(1, (STEADY_SERVER, CLIENT), cause)
+
+
 async def observe(program, subnet, directory):
     machines = RealMachines(program, subnet, directory)
     try:
@@ -107,3 +145,32 @@ async def test_applications_see_no_more_errors_than_with_consul(tmp_path):
     for kind in ("read_errors", "write_errors", "lost_locks"):
         our_count, their_count = (sum(len(getattr(run[event], kind)) for event in EVENTS) for run in (ours, theirs))
         assert our_count <= their_count, kind
+
+
+@pytest.mark.long
+async def test_handovers_fail_no_busy_consistent_reader(tmp_path):
+    read_counts = [0] * 12
+
+    async def read(site, number):
+        api = Api(site.net, site.addresses[(*SERVERS, CLIENT)[number % 4]])
+        while True:
+            await api.call("GET", "/v1/kv/lock?consistent")
+            read_counts[number] += 1
+
+    async def until_all_have_read():
+        before = list(read_counts)
+        await eventually(lambda: all(map(operator.gt, read_counts, before)), what="a response for every reader")
+
+    with claimed_net(worker_ip("127.0.78")) as subnet, closing(RealMachines(OURS, subnet, tmp_path / "a")) as machines:
+        scenario = Scenario(machines.site, pause_s=0, burst_pause_s=0)
+        await scenario.wait_until_healthy()
+        await scenario.api.call("PUT", "/v1/kv/lock", 1)
+        async with asyncio.TaskGroup() as group:
+            readers = [group.create_task(read(machines.site, number)) for number in range(len(read_counts))]
+            for _ in range(200):
+                await scenario.api.call("POST", "/v1/operator/raft/transfer-leader")
+                await asyncio.sleep(0.1)
+                await until_all_have_read()
+            for reader in readers:
+                reader.cancel()
+    print(f"{sum(read_counts)} consistent reads")

@@ -43,13 +43,14 @@ class Site:
         *self.members, self.outside = machines
         self.first, second, third, self.client = self.members
         self.vaults = [self.first, self.client]
-        self._unseal_key = ""
-        lines = self.first.ok("sudo pyconsul install -init").splitlines()
+        self._unseal_key = self.vault_token = ""
+        lines = self.first.ok("sudo pyconsul install -init -present-version latest").splitlines()
         for machine, line in ((second, lines[1]), (third, lines[1]), (self.client, lines[2])):
             machine.ok(line.partition(":")[2])
         self.token = self.first.ok("cat /var/lib/pyconsul/admin.token")
         for machine in self.members:
-            shutil.copy(Path(__file__).with_name("machine_load.py"), machine.root / "srv")
+            for program in Path(__file__).parent.glob("*_load.py"):
+                shutil.copy(program, machine.root / "srv")
             shutil.copy(go_program("go"), machine.root / "srv/go-client")
             self.start(machine, "load", f"python3 /srv/machine_load.py {self.token}", "After=consul.service")
             self.register(machine, "web", {"TCP": "127.0.0.1:8080", "Interval": "10s"})
@@ -87,6 +88,7 @@ class Site:
         init = f"{VAULT} operator init -key-shares=1 -key-threshold=1 -format=json"
         keys = wait_for(lambda: self.first.run(init).stdout, "Vault's keys", timeout_s=SETTLE_S, every_s=1)
         self._unseal_key = json.loads(keys)["unseal_keys_b64"][0]
+        self.vault_token = json.loads(keys)["root_token"]
         for machine in self.vaults:
             self.unseal(machine)
             wait_for(lambda: "post-unseal setup complete" in log_of(self.first, "vault"), "an active Vault")
@@ -125,9 +127,9 @@ def log_of(machine: Machine, name: str) -> str:
     return (machine.root / f"var/log/{name}.log").read_text()
 
 
-def results_of(machine: Machine, since: float, kind: str = "") -> list[dict]:
+def results_of(machine: Machine, since: float, kind: str = "", log: str = "load") -> list[dict]:
     """Return the results of `machine_load.py` that ended after a Unix time."""
-    lines = map(json.loads, log_of(machine, "load").split("\n")[:-1])
+    lines = map(json.loads, log_of(machine, log).split("\n")[:-1])
     return [line for line in lines if line["ended"] >= since and kind in ("", line["kind"])]
 
 

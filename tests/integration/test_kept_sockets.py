@@ -3,7 +3,7 @@
 import http.client
 import signal
 import socket
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -53,6 +53,42 @@ def test_requests_between_two_processes_are_served(agent):
         assert old.getresponse().read() == new.getresponse().read() == b"blue"
         assert dns.parse_message(resolver.recv(512)).answers
     assert "[ERROR]" not in agent.out
+
+
+@pytest.mark.gate
+def test_held_writes_are_dropped_if_their_sender_has_hung_up(agent):
+    def hang_up(connection, method, path):
+        connection.request(method, path)
+        connection.sock.shutdown(socket.SHUT_WR)
+
+    with ExitStack() as stack:
+        reader, kept, idle, queued = (stack.enter_context(connect(agent)) for _ in range(4))
+        agent.wait_leader()
+        kept.connect()
+        idle.connect()
+        stop_with_open_connection(agent, reader)
+        reader.sock.shutdown(socket.SHUT_WR)
+        for connection in (kept, queued):
+            hang_up(connection, "DELETE", "/v1/kv/color")
+        agent.start()
+        for connection in (kept, queued):
+            response = connection.getresponse()
+            assert (response.status, response.read()[:21]) == (500, b"the write was dropped")
+        assert reader.getresponse().read() == b"blue"
+        hang_up(idle, "PUT", "/v1/kv/color?cas=0")
+        assert idle.getresponse().read() == b"false"
+
+
+def test_connections_that_piled_up_do_not_count_toward_their_clients_limit(agent):
+    with ExitStack() as stack:
+        holder, late, *others = (stack.enter_context(connect(agent)) for _ in range(252))
+        stop_with_open_connection(agent, holder)
+        for connection in others:
+            connection.request("GET", "/v1/kv/color?raw")
+        agent.start()
+        assert {connection.getresponse().read() for connection in (holder, *others)} == {b"blue"}
+        late.request("GET", "/v1/kv/color?raw")
+        assert late.getresponse().read() == b"blue"
 
 
 @pytest.mark.parametrize("flags", [["-http-port=8501"], ["-http-port=-1", "-https-port=8500"], ["-client=127.0.184.9"]])

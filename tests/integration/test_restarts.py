@@ -7,11 +7,20 @@ import contextlib
 import json
 import subprocess
 import time
+from collections import Counter
 
 import pytest
 
 from tests.integration.machines_support import BRIDGE, CHECKOUT
-from tests.integration.patch_day_support import SETTLE_S, create_site, errors_of, log_of, longest_delay_s, results_of
+from tests.integration.patch_day_support import (
+    SETTLE_S,
+    VAULT,
+    create_site,
+    errors_of,
+    log_of,
+    longest_delay_s,
+    results_of,
+)
 from tests.support.processes import ROOT
 from tests.support.releases import RELEASES
 from tests.support.waiting import wait_for
@@ -85,6 +94,44 @@ def test_upgrades_are_only_a_delay(site):
             site.until_well()
 
 
+def outdate_snapshots(site):
+    """Give the servers a snapshot and a long log. Return a secret that is valid only in the snapshot."""
+    first, admin = site.first, f"-token {site.token}"
+    token = json.loads(first.ok(f"pyconsul acl token create {admin} -service-identity task -format json"))
+    for server in site.members[:3]:
+        server.ok(f"pyconsul snapshot save {admin} -stale /srv/old.snap")
+    first.ok(f"python3 /srv/busy_load.py fill {site.token}")
+    first.ok(f"pyconsul acl token delete {admin} -id {token['AccessorID']}")
+    return token["SecretID"]
+
+
+def test_slow_restarts_of_a_busy_cluster_give_no_wrong_response(site):
+    deleted_token = outdate_snapshots(site)
+    watch = {"type": "nodes", "token": site.token, "args": ["sudo", "sleep", "1d"]}
+    started_at = time.time()
+    for machine in site.members:
+        machine.write("/etc/sudoers.d/handler", "pyconsul ALL=NOPASSWD: /usr/bin/sleep\n")
+        machine.write("/etc/pyconsul.d/watch.json", json.dumps({"watches": [watch]}))
+        machine.ok(f"mkdir -p {DROP_IN}; printf '[Service]\\nExecStartPre=sleep 1' > {DROP_IN}/slow.conf")
+        machine.ok("systemctl daemon-reload; systemctl reload pyconsul")
+        site.start(machine, "busy", f"python3 /srv/busy_load.py run {site.token} {deleted_token}")
+    try:
+        with assert_only_delayed(site, "busy"):
+            for machine in site.members:
+                wait_for(lambda run=machine.run: run("pgrep -fx 'sleep 1d'").stdout, "the handler starts")
+                machine.ok("rm /etc/pyconsul.d/watch.json; systemctl restart pyconsul")
+                site.until_well()
+                assert machine.run("pgrep -fx 'sleep 1d'").stdout == ""
+    finally:
+        for machine in site.members:
+            machine.ok(f"rm {DROP_IN}/slow.conf; systemctl disable --now busy")
+    results = [line for machine in site.members for line in results_of(machine, started_at, log="busy")]
+    assert [line for line in results if line["error"]] == []
+    given_up_count = sum(line["result"] for line in results if line["kind"] == "impatient write")
+    print(dict(Counter(line["kind"] for line in results)), f"{given_up_count} writes were given up")
+    assert given_up_count > 0
+
+
 def test_scripts_do_not_outlive_a_killed_agent(site):
     machine = site.client
     watch = {"type": "nodes", "token": site.token, "args": ["sh", "-c", "echo $$ >> /tmp/handlers; exec sleep 1d"]}
@@ -133,6 +180,47 @@ def test_holder_stops_before_its_rival_starts(site, fault):
 
 def test_holder_at_a_cut_off_server_stops_before_its_rival_starts(site):
     assert_holder_stops_first(site, site.members[2], "a partition")
+
+
+def activation_count(machine):
+    return log_of(machine, "vault").count("post-unseal setup complete")
+
+
+@pytest.mark.parametrize("role", ["server", "client"])
+@pytest.mark.parametrize("heals_early", [False, True])
+def test_cut_off_vault_stores_nothing_after_its_successor_is_active(site, role, heals_early):
+    """The two Vaults take turns, because each case makes the other one active."""
+    active, standby = site.vaults if role == "server" else reversed(site.vaults)
+    vault = f"VAULT_TOKEN={site.vault_token} {VAULT}"
+    name = f"secrets-{role}-{heals_early}"
+    active.ok(f"{vault} secrets list | grep ^kv/ || {vault} secrets enable kv")
+    site.start(active, name, f"python3 /srv/vault_load.py {site.vault_token} {name}")
+
+    def began_with(kind, status):
+        return [line["began"] for line in results_of(active, 0, kind, name) if line["result"] == status]
+
+    wait_for(lambda: began_with("read", 200), "the active Vault serves", tolerate=(FileNotFoundError,))
+    earlier_activations = activation_count(standby)
+    earlier_losses = log_of(active, "vault").count("leadership lost")
+    with cause("a partition", active):
+        cut_at = time.time()
+        wait_for(lambda: activation_count(standby) > earlier_activations, "the successor", timeout_s=SETTLE_S)
+        succeeded_at = time.time()
+        if heals_early:
+            time.sleep(2)  # some writes must arrive while both are active
+        else:
+            wait_for(lambda: log_of(active, "vault").count("leadership lost") > earlier_losses, timeout_s=SETTLE_S)
+        healed_at = time.time()
+    wait_for(lambda: began_with("write", 307), "the old Vault redirects", timeout_s=SETTLE_S)
+    site.until_well()
+    active.ok(f"systemctl disable --now {name}")
+    times = {"successor": succeeded_at, "last read": max(began_with("read", 200)), "healed": healed_at}
+    print(f"\nVault at a {role}:", ", ".join(f"{event} {at - cut_at:.1f} s" for event, at in times.items()))
+    writes = results_of(active, 0, "write", name)
+    assert any(succeeded_at < line["began"] < healed_at for line in writes)
+    assert max(began_with("write", 204)) < succeeded_at
+    stored_keys = {f"{name}/{key}" for key in json.loads(standby.ok(f"{vault} list -format=json kv/{name}"))}
+    assert stored_keys <= {line["key"] for line in writes if line["began"] < succeeded_at}
 
 
 def test_servers_return_to_a_release_that_takes_no_sockets(site):

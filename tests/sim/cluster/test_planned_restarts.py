@@ -5,6 +5,9 @@ import json
 
 import pytest
 
+from pyconsul_agent.agent.persist import read_boot_id
+from pyconsul_agent.sim.cluster import DATA_DIR
+from pyconsul_agent.sim.env import make_env
 from tests.sim.cluster_support import run_example
 
 pytestmark = pytest.mark.gate
@@ -135,5 +138,20 @@ def test_check_keeps_its_status_through_restarts_in_a_row():
             await node.stop(for_restart=True)
             await start(run, node)
         assert await run.json(node.name, f"/v1/session/info/{session}")
+
+    run_example(scenario)
+
+
+def test_restart_record_of_0_8_0_holds_requests_until_there_is_a_leader():
+    async def scenario(run):
+        node = run.nodes["client1"]
+        await node.stop()
+        env = make_env(run.world, node.host)
+        record = {"Boot": read_boot_id(env.files), "Signaled": env.clock.boottime()}
+        env.files.write_atomic(f"{DATA_DIR}/restart.json", json.dumps(record).encode())
+        run.cluster.isolate(node)
+        started_at = run.world.loop.time()
+        await start(run, node)
+        assert run.world.loop.time() - started_at >= 5
 
     run_example(scenario)

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.errors import LeadershipLost
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
+from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator
@@ -120,3 +120,20 @@ def test_unverified_leader_does_not_block_reads():
 
     elapsed_s, watchers = run(main())
     assert elapsed_s < 8 and not watchers
+
+
+@pytest.mark.parametrize("is_deposed", [False, True])
+def test_proof_waits_for_the_barrier_only_while_this_server_leads(is_deposed):
+    async def main():
+        loop = asyncio.get_running_loop()
+        ready_at = loop.time() + 2
+        leadership = Leadership(lease=False)
+        leadership.is_leader = not is_deposed
+        consistency = Consistency(leadership, lambda: loop.time() >= ready_at, LeaderWait(random.Random(1)))
+        try:
+            await consistency.prove()
+        except NotProven:
+            return "passed on", consistency.ready()
+        return "proven", consistency.ready()
+
+    assert run(main()) == (("passed on", False) if is_deposed else ("proven", True))
