@@ -16,7 +16,7 @@ from pyconsul_agent.client.leader_hint import LeaderHint
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.error_codes import ErrorCode, has_code
@@ -40,7 +40,6 @@ from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S, LockDeadlines
 from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup
-from pyconsul_agent.runtime.rpc.shared_dials import HEAD_START_S
 from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Method, Where
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
@@ -141,12 +140,9 @@ class Router:
     async def _reach(self, preferred: ServerAddress, excluded: tuple[ServerAddress, ...] = ()) -> ServerAddress:
         """Connect to a server, or to another one if it is silent. Raises Unsent with the preferred server's error."""
         others = [server for server in self._list.servers if server != preferred and server not in excluded]
-        started_at = self._clock.monotonic()
         server = await self._pool.reach([preferred, *others])
         if server != preferred:
             self._try_last(preferred)
-        if self._clock.monotonic() - started_at >= HEAD_START_S:  # an ordinary dial is no hold
-            drop_if_abandoned()
         return server
 
     async def _ask_leader(self, server: ServerAddress) -> str:
@@ -195,7 +191,7 @@ class Router:
                 raise NoServers
             self._count_call()
             if retries is not None:
-                drop_if_abandoned()
+                end_hold()
                 request = retries.next_request()
             timeout_s = 0.0 if wait_for_leader else self._lookup_timeout_s(method.name, request)
             try:

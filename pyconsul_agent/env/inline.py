@@ -10,9 +10,12 @@ from __future__ import annotations
 
 import asyncio
 from asyncio import CancelledError, _enter_task, _leave_task, _register_task, current_task
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+if TYPE_CHECKING:
+    from pyconsul_agent.env.senders import Sender
 
 T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
@@ -64,7 +67,7 @@ class PendingResult(Generic[T]):
 class Job(asyncio.Future[None]):
     """A lightweight task that handles one request. Any exception it raises goes to the loop's exception handler."""
 
-    __slots__ = ("_cancellations", "_context", "_must_cancel", "_work", "awaited", "has_sender_hung_up")
+    __slots__ = ("_cancellations", "_context", "_must_cancel", "_work", "awaited", "sender")
 
     _work: Work
     _context: Context
@@ -73,8 +76,8 @@ class Job(asyncio.Future[None]):
     """Whether the job's next step raises CancelledError, since there was no future to cancel."""
     awaited: PendingResult[Any] | asyncio.Future[Any] | None
     """What the job is waiting for. None while it is running or its next step is scheduled."""
-    has_sender_hung_up: Callable[[], bool] | None
-    """Set while the job handles a write (see `senders`). A context variable would pass to the tasks that it starts."""
+    sender: Sender | None
+    """Set while the job handles a write. A context variable would pass to the tasks that it starts."""
 
     def resume(self) -> None:
         """Run the job until it next waits: immediately, or in the next loop iteration if an asyncio task is running."""
@@ -171,7 +174,6 @@ def start(loop: asyncio.AbstractEventLoop, coroutine: Work) -> Job | None:
     """Start `coroutine` as a job (see `Job.resume`). Return None if it finishes immediately."""
     job = Job(loop=loop)  # use Future's constructor, because a Python one would add a call to each request
     job._work, job._context, job._cancellations, job._must_cancel = coroutine, copy_context(), 0, False
-    job.has_sender_hung_up = None
     job.resume()
     if job.done():
         return None

@@ -21,7 +21,7 @@ from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.large_reads import reserve, run_in_turn
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import (
@@ -358,7 +358,7 @@ class Dispatcher:
                 has_tried_all = failure_count >= self._forwarder.server_count(datacenter)
                 if not is_safe or has_tried_all or retries.waited_s >= self._leader_wait.timeout_s:
                     raise
-            drop_if_abandoned()
+            end_hold()
             request, body = _next_attempt(retries, request, body)
             timeout_s = 0.0
 
@@ -404,7 +404,7 @@ class Dispatcher:
             if retries.waited_s >= self._leader_wait.timeout_s:
                 raise failure
             await self._leader_wait.pause(seen_version)
-            drop_if_abandoned()
+            end_hold()
             request, body = _next_attempt(retries, request, body)
 
     async def _forward_blocking_query(self, name: str, body: bytes) -> bytes | None:

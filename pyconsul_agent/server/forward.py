@@ -7,9 +7,10 @@ through `ServerLookup`, which is fed by gossip.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence, Sized
+from contextlib import suppress
 from typing import Protocol
 
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
@@ -117,17 +118,12 @@ class Forwarder:
 
     async def _reach_leader(self, server: ServerAddress, address: str) -> None:
         """Wait for a connection while the server still leads. A dial to a stopped machine outlasts an election."""
-        was_held = False
         while self._leadership.leader_address == address:
-            try:
+            with suppress(TimeoutError):
                 async with timeout(HEAD_START_S):
                     await self._pool.reach([server])
-            except TimeoutError:
-                was_held = True
-                continue
-            if was_held:
-                drop_if_abandoned()
-            return
+                return
+            end_hold()
         raise NoLeader
 
     async def to_datacenter(self, datacenter: str, name: str, body: bytes, timeout_s: float = 0.0) -> bytes:

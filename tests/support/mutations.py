@@ -411,7 +411,7 @@ MUTANTS = (
     Mutant("cut_off_follower_keeps_waiting", "server/consistency.py", "if address != target]", 'if address not in ("", target)]', "partitions"),
     Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "self._http.fail_consistent_reads()", "pass", "planned restarts"),
     Mutant("follower_trusts_raft_alone", "server/node.py", "leader_contact=self._leader_contact,", "", "partitions"),
-    Mutant("abandoned_write_is_started", "env/senders.py", "raise WriteAbandoned", "pass", "abandoned writes"),
+    Mutant("abandoned_write_is_started", "env/senders.py", "sender.was_held = True", "pass", "abandoned writes"),
     Mutant("replaying_server_trusts_its_tables", "server/acl/startup.py", "return not self._leader_has_acls_off()", "return False", "current tokens"),
     Mutant("old_tables_fill_the_token_cache", "server/acl/resolver.py", "if self._startup.is_over:", "if True:", "current tokens"),
     Mutant("replay_ends_at_an_old_index", "runtime/raft/status.py", "self._applier.idle_index", "self._applier.index", "current tokens"),

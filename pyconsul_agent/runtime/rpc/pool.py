@@ -15,6 +15,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import AgentMemory
+from pyconsul_agent.env.senders import end_hold, end_short_wait
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import Disconnected, NetError, RPCError, as_rpc_error
@@ -23,7 +24,7 @@ from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
-from pyconsul_agent.runtime.rpc.shared_dials import SharedDials
+from pyconsul_agent.runtime.rpc.shared_dials import HEAD_START_S, SharedDials
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
@@ -209,10 +210,16 @@ class RPCPool:
     async def _connect(self, servers: Sequence[ServerAddress]) -> tuple[ServerAddress, ServerSession]:
         if self._closed:
             raise RPCError(netrpc.dial_error_text("rpc error: conn pool is shut down"))
+        started_at = self._clock.monotonic()
         try:
-            return await self._dials.connect(servers)
+            server, session = await self._dials.connect(servers)
         except NetError as error:
             raise RPCError(netrpc.dial_error_text(str(error))) from error
+        if self._clock.monotonic() - started_at >= HEAD_START_S:
+            end_hold()
+        else:
+            end_short_wait()
+        return server, session
 
     async def _dial(self, server: ServerAddress) -> ServerSession:
         reader, writer = await self._dialer.open(

@@ -25,7 +25,7 @@ from pyconsul_agent.acl.resolved import ANONYMOUS, PermissionCheck, ResolvedToke
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound
 from pyconsul_agent.runtime.token_source import TokenSource
@@ -176,7 +176,7 @@ class ServerTokens:
                 return self._reevaluate(await self._primary.tokens.resolve(secret))
             elif loop.time() < deadline:  # the first leader has yet to initialize ACLs
                 await sleep(SET_UP_POLL_S)
-                drop_if_abandoned()
+                end_hold()
             else:
                 raise NoLeader
         return caller

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.acl.resolved import ResolvedToken, effective_secret
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound, UnknownToken
@@ -74,7 +74,7 @@ class StartupTokens:
             raise NoLeader from None
         finally:
             self._waiter_count -= 1
-        drop_if_abandoned()
+        end_hold()
         return caller
 
     async def close(self) -> None:

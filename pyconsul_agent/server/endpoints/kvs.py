@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.env.senders import drop_if_abandoned
+from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.server.acl.view import View, on_frozen_view
@@ -98,7 +98,7 @@ class KeyValues(StoreService):
         if is_new_leader or held_by_another(self._store, entry):
             await self._proposer.barrier()
         if is_new_leader:  # its barrier may have waited for the replay of its log
-            drop_if_abandoned()
+            end_hold()
         if self._store.lock_delays.remaining_s(entry.key, self._now()) > 0:
             return True
         return held_by_another(self._store, entry)

@@ -78,6 +78,28 @@ def test_client_does_not_repeat_a_refused_write_for_a_sender_that_has_hung_up(ea
     simulate(scenario)
 
 
+def test_held_write_is_dropped_if_its_sender_hangs_up_during_the_following_dial():
+    async def scenario(site):
+        flags = {"server": True, "bootstrap_expect": 2, "retry_join": ["10.0.0.11"]}
+        servers = [await site.agent(name, **flags) for name in ("first", "second")]
+        follower, leader = sorted(servers, key=lambda server: server.node.is_leader)
+        core = follower.node.server._core
+        open_connection = core.dialer.open
+        loop = site.world.loop
+        connects_at = loop.time() + 0.9
+
+        async def open_late(*arguments, **options):
+            await asyncio.sleep(connects_at - loop.time())
+            return await open_connection(*arguments, **options)
+
+        core.dialer.open = open_late
+        core.pool.forget(core.directory.server_at(core.raft.leader_address))
+        assert await send_and_hang_up(site, follower, "PUT /v1/kv/job", b"1", after_s=0.7) == DROPPED
+        assert (await leader.ask("GET /v1/kv/job")).status == 404
+
+    simulate(scenario)
+
+
 def test_token_lookup_and_dial_are_no_holds():
     async def scenario(site):
         server = await site.server()

@@ -24,6 +24,7 @@ from pyconsul_agent.env.base import KeptSockets, peer_address
 from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.senders import Sender
 from pyconsul_agent.env.socket_state import has_peer_closed, has_unread_input
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError, WriteAbandoned
@@ -536,9 +537,9 @@ class Connection(TimedProtocol):
             server.pipeline.with_common_headers(response)
         else:
             job: Any = asyncio.current_task(self._loop)
-            job.has_sender_hung_up = self._has_hung_up
+            job.sender = Sender(self._has_hung_up, self._has_held_requests)
             response = await server.pipeline.answer(target, request)
-            job.has_sender_hung_up = None
+            job.sender = None
 
         if record_status is not None:
             record_status(response.status)

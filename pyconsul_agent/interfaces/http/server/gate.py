@@ -10,6 +10,7 @@ from pyconsul_agent.acl.large_requests import may_send_json
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.env.senders import end_short_wait
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, request_secret
 from pyconsul_agent.interfaces.http.server.routes import Route
@@ -37,7 +38,11 @@ class ACLGate:
     async def identify(self, request: Request) -> ResolvedToken:
         """Resolve the request's token. Raises TokenNotFound or RPCError."""
         secret = self._secret(request)
-        return self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
+        caller = self._tokens.resolve_nowait(secret)
+        if caller is None:
+            caller = await self._tokens.resolve(secret)
+            end_short_wait()
+        return caller
 
     def _secret(self, request: Request) -> str:
         return request_secret(request.query, request.headers) or self._agent_tokens.default
