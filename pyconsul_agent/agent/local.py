@@ -276,7 +276,7 @@ class LocalState:
         return services, {key: replace(entry) for key, entry in self.checks.items() if not entry.deleted}
 
     def carry_over(self, services: Mapping[str, ServiceEntry], checks: Mapping[str, CheckEntry]) -> None:
-        """Restore check statuses after a reload, and mark unchanged entries as in sync if they were before."""
+        """Restore the entries' bookkeeping after a reload. Unchanged entries are in sync if they were before."""
         for identity, old_service in services.items():
             entry = self.services.get(identity)
             if entry is not None and not entry.deleted:
@@ -287,9 +287,8 @@ class LocalState:
             check = self.checks.get(identity)
             if check is None or check.deleted:
                 continue
-            output = "" if self._discard_output else old_check.check.output
-            check.check = replace(check.check, status=old_check.check.status, output=output)
-            check.critical_since = old_check.critical_since
+            if check.check.status == old_check.check.status:
+                check.critical_since = old_check.critical_since
             check.has_result = old_check.has_result
             # The timer of a deferred output is gone, so that output must be sent now.
             was_in_sync = old_check.in_sync and not old_check.deferred and check.token == old_check.token

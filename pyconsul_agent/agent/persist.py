@@ -144,6 +144,10 @@ class TTLState(Record):
     status: str
     output: str
     expires: int
+    reported: int | None = None
+    """When the update arrived. Consul and releases up to 0.8.0 save neither this nor `service_id`."""
+    service_id: str | None = None
+    is_from_earlier_boot: bool = False
 
 
 class _PendingWrite(Record):
@@ -240,24 +244,44 @@ class Persistence:
         self._queue_removal("checks", identity)
         self._queue_removal("checks/state", identity)
 
+    def remove_check_definition(self, identity: str) -> None:
+        """Queue the removal of a check's file, but keep its TTL state."""
+        self._queue_removal("checks", identity)
+
+    def remove_state(self, identity: str) -> None:
+        """Queue the removal of a check's TTL state, if it has one."""
+        self._ttl_states.pop(identity, None)
+        if self._data_dir and self._exists(self._path("checks/state", identity)):
+            self._queue_removal("checks/state", identity)
+
     def save_state(self, state: TTLState) -> None:
         """Queue a TTL check's update to be saved. Identical updates within the same second are written once."""
         if self._ttl_states.get(state.check_id) == state:
             return
         self._ttl_states[state.check_id] = state
         body = {"CheckID": state.check_id, "Status": state.status, "Output": state.output, "Expires": state.expires}
-        body["Boot"] = self._boot_id
+        body["Reported"] = state.reported
+        body["ServiceID"] = state.service_id
+        body["Boot"] = None if state.is_from_earlier_boot else self._boot_id
         # No fsync: this runs for every TTL update, and one that is lost in a power failure is repeated within the TTL.
         self._write("checks/state", state.check_id, body, sync=False)
 
-    def load_state(self, check_id: str, now_unix: int, *, outlasts_reboot: bool = False) -> TTLState | None:
-        """Return a TTL check's last update, or None if it is missing, unreadable, expired or ended by a reboot."""
+    def load_state(self, check_id: str, now_unix: int) -> TTLState | None:
+        """Return a TTL check's last update, or None if it is missing, unreadable or expired."""
         path = self._path("checks/state", check_id)
         if not self._data_dir or not self._exists(path):
             return None
         try:
             body = self._read_object(path)
-            state = TTLState(str(body["CheckID"]), str(body["Status"]), str(body["Output"]), int(body["Expires"]))
+            state = TTLState(
+                str(body["CheckID"]),
+                str(body["Status"]),
+                str(body["Output"]),
+                int(body["Expires"]),
+                reported=None if body.get("Reported") is None else int(body["Reported"]),
+                service_id=body.get("ServiceID"),
+                is_from_earlier_boot=not self._is_from_this_boot(body),
+            )
             self._require_writable(path)
         except OSError as error:
             self._log.error("Ignoring unreadable check state", path=path, error=str(error))
@@ -265,9 +289,10 @@ class Persistence:
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             self._quarantine_file(path, error)
             return None
-        if now_unix >= state.expires or not (outlasts_reboot or self._is_from_this_boot(body)):
-            self._queue_removal("checks/state", check_id)
+        if now_unix >= state.expires:
+            self.remove_state(check_id)
             return None
+        self._ttl_states[check_id] = state
         return state
 
     async def save_statuses(self, now_ns: int, statuses: Mapping[str, str]) -> None:

@@ -62,6 +62,7 @@ from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.swim.config import RESTART_GRACE_S
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:
@@ -287,8 +288,8 @@ class Agent:
         """
         options = self.options
         self._log.info(options.presented.summary)
-        self._registry.excused_s = self._restart.excused_s
-        self._registry.is_restarting = self._registry.excused_s > 0
+        if (excused_s := self._restart.excused_s) > 0:
+            self._registry.begin_restart(excused_s)
         with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.saved_statuses.load()
@@ -311,8 +312,7 @@ class Agent:
         self._start_background_tasks(options)
         await self._restart.wait_until_rejoined(self._tasks)
         await self._open_ports(options)
-        self._registry.excused_s = 0.0
-        self._registry.is_restarting = False
+        self._registry.end_restart(RESTART_GRACE_S)
         self._watches.replace_watches(watches)
         self._tasks.start(self._reloader.run(), "reload")
         if self._config_check is not None:
@@ -464,7 +464,7 @@ class Agent:
 
     async def prepare_restart(self) -> None:
         """Finish with this machine's applications before `stop`, and tell the cluster that the agent will be back."""
-        self._registry.is_restarting = True
+        self._registry.begin_restart()
         await self._restart.begin(self._registry.saved_statuses)
 
     async def stop(self, *, silently: bool = False) -> None:

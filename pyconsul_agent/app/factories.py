@@ -263,6 +263,7 @@ def make_registry(
             output_bytes_max=options.check_output_max_size,
             shows_timing=options.presented.service_check_timing,
             reworded_errors=options.presented.reworded_registration_errors,
+            applies_changed_status=not options.presented.existing_check_ignores_status,
         ),
         _make_check_dependencies(env, node, client, tls),
         log,

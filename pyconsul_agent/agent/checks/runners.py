@@ -38,6 +38,8 @@ TIMEOUT_S = 10.0
 INTERVAL_S_MIN = 1.0
 FIRST_RUN_FRACTION = 0.5
 """The fraction of the interval over which first runs are spread, so that each has a result after one interval."""
+HELD_UPDATES_S = 1.0
+"""The time to read the TTL updates that a planned restart has held."""
 ALIAS_REFRESH_S = 60.0
 
 
@@ -190,19 +192,28 @@ class TTLTimer:
         *,
         output_bytes_max: int = OUTPUT_BYTES_MAX,
         is_excused: Callable[[], bool] = bool,
+        age_s: float = 0.0,
+        last_output: str = "",
     ) -> None:
-        """Create the timer. A TTL starts again instead of expiring while `is_excused` is true."""
+        """Create a timer of which `age_s` has already passed. It does not expire while `is_excused` is true."""
+        self._now = asyncio.get_running_loop().time
+        self._started_at = self._now() - age_s
         self._is_excused = is_excused
         self._check = check
         self._report = report
         self._output_limit = output_bytes_max
-        self._last_output = ""
+        self._last_output = last_output
         self._update_event = asyncio.Event()
 
     @property
     def ttl_s(self) -> float:
         """The number of seconds without an update after which the check turns critical."""
         return seconds(self._check.ttl)
+
+    @property
+    def age_s(self) -> float:
+        """How much of the TTL has passed."""
+        return self._now() - self._started_at
 
     @property
     def last_output(self) -> str:
@@ -213,25 +224,29 @@ class TTLTimer:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
         output = truncate_output(output, self._output_limit)
         self._last_output = output
+        self._started_at = self._now()
         self._update_event.set()
         self._report(self._check.check_id, status, output)
         return output
 
-    def restore(self, output: str) -> None:
-        """Restore the last output from before a restart or reload."""
-        self._last_output = output
+    def add_grace(self, grace_s: float) -> None:
+        """Add up to `grace_s` when a planned restart ends. No more than one whole TTL remains."""
+        remaining_s = max(self.ttl_s - self.age_s + grace_s, HELD_UPDATES_S)
+        self._started_at = self._now() - max(0.0, self.ttl_s - remaining_s)
+        self._update_event.set()
 
     async def run(self) -> None:
         """Report the check as critical once each time its TTL expires, until cancelled."""
         while True:
             self._update_event.clear()
             try:
-                async with timeout(self.ttl_s):
+                async with timeout(max(0.0, self.ttl_s - self.age_s)):
                     await self._update_event.wait()
             except TimeoutError:
                 if self._update_event.is_set():  # an update arrived in the same loop iteration as the timeout
                     continue
                 if self._is_excused():
+                    await self._update_event.wait()
                     continue
                 text = "TTL expired"
                 if self._last_output:

@@ -32,8 +32,6 @@ WRITE_INTERVAL_S = 0.25
 """The minimum interval between writes."""
 FIRST_RUN_S = 1.0
 """The period over which the first runs of checks with a restored status are spread."""
-HEARTBEAT_TTL_S_MAX = 600.0
-"""A TTL check up to this long shows that a process runs, which a reboot ends. A longer one records a periodic job."""
 RESTORED_OUTPUT = "Status from before the agent's restart; the check is running"
 
 
@@ -76,15 +74,11 @@ class SavedStatuses:
                 key: status for key, status in self._written_statuses.items() if status in (PASSING, WARNING)
             }
 
-    def has_status(self, check: CheckType, row: HealthCheck) -> bool:
-        """Return whether the file has a status for a check with this definition."""
-        return bool(self._loaded_statuses) and digest(check, row) in self._loaded_statuses
-
-    def with_saved_status(self, check: CheckType, row: HealthCheck) -> HealthCheck:
-        """Return the row of a check that the agent runs, with its saved status applied if there is one."""
+    def claim_status(self, check: CheckType, row: HealthCheck) -> str | None:
+        """Return the saved status of a check that the agent runs, if any. It is unconfirmed until the first result."""
         pending_status = self._unconfirmed_statuses.pop(row.check_id, None)
-        if pending_status is None and not self._loaded_statuses:
-            return row
+        if check.ttl > 0 or (pending_status is None and not self._loaded_statuses):
+            return None
         key = digest(check, row)
         status: str | None
         if pending_status is not None and pending_status[0] == key:
@@ -92,9 +86,9 @@ class SavedStatuses:
         else:
             status = self._loaded_statuses.get(key)
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
-            return row
+            return None
         self._unconfirmed_statuses[row.check_id] = key, status
-        return replace(row, status=status, output=RESTORED_OUTPUT)
+        return status
 
     def is_unconfirmed(self, identity: str) -> bool:
         """Return whether a check has a restored status but no result of its own yet."""

@@ -168,7 +168,7 @@ def test_stale_or_damaged_status_is_not_restored(why):
     with_web(scenario)
 
 
-def test_only_unchanged_config_checks_keep_status():
+def test_config_checks_keep_ttl_reports_and_the_status_of_unchanged_probes():
     async def scenario(run, web):
         def checks(other):
             probes = [{"name": "same", **CHECK}, {"name": "other", **CHECK, "method": other}]
@@ -180,7 +180,7 @@ def test_only_unchanged_config_checks_keep_status():
         await asyncio.sleep(35)
         assert set((await check_statuses(run)).values()) == {"passing"}
         await restart(run, checks=checks("HEAD"))
-        expected = {"same": "passing", "same ttl": "passing", "other": "critical", "other ttl": "critical"}
+        expected = {"same": "passing", "same ttl": "passing", "other": "critical", "other ttl": "passing"}
         assert await check_statuses(run) == expected
 
     with_web(scenario)
