@@ -73,6 +73,7 @@ class Capability(enum.Enum):
     MESH_FIELDS = Support("the mesh fields of Consul 1.17 and later", (0, 4, 0), tag="meshfields")
     PROBLEMS = Support("remembering missing services and machines", (0, 5, 0), tag="problems")
     SYNC_REQUESTS = Support("reporting its checks when the leader asks", (0, 8, 0), tag="sync")
+    ORPHANED_CHECKS = Support("statuses of checks whose tokens were deleted", (0, 9, 0), tag="orphans")
 
 
 ANNOUNCED = tuple(capability.value.tag for capability in Capability if capability.value.tag)
@@ -121,6 +122,11 @@ def announced_release(tags: Mapping[str, str]) -> str:
     """Return an agent's pyconsul release for display, or "" for Consul and for releases that do not announce it."""
     release = tags.get(RELEASE_TAG, "")
     return "" if release == "1" else release
+
+
+def presented_version(tags: Mapping[str, str]) -> str:
+    """Return the Consul version that an agent reports, for display."""
+    return tags.get("build", "").partition(":")[0]
 
 
 def is_older_release(release: Release) -> bool:

@@ -173,6 +173,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "Catalog.Register": ANY_VALID_TOKEN.with_endpoint_check(
         "node:write for the node, service:write on the service's new and old names"
     ),
+    "Catalog.ReportStatus": ANY_VALID_TOKEN.with_endpoint_check("node:write"),
     "Catalog.ServiceList": _READ_FILTERED,
     "Catalog.ServiceNodes": _INSTANCES_READ.with_empty_reply().with_view(filter_reply),
     "Catalog.VirtualIPForService": _SERVICE_READ,

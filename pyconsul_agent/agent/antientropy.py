@@ -91,12 +91,14 @@ class AntiEntropy:
         cluster_size: Callable[[], int],
         agent_token: Callable[[], str] = lambda: "",
         check_node_ownership: Callable[[], Awaitable[None]] | None = None,
+        report_orphan: Callable[[str], Awaitable[bool]] | None = None,
     ) -> None:
         """Set up the task.
 
         `check_node_ownership` blocks until this agent may write its node's catalog entries. On a clone of another
-        agent, it blocks forever.
+        agent, it blocks forever. `report_orphan` is `OrphanedChecks.report`.
         """
+        self._report_orphan = report_orphan
         self._check_node_ownership = check_node_ownership
         self._state = state
         self._caller = caller
@@ -389,7 +391,8 @@ class AntiEntropy:
                 return
             if not is_full and self._may_lack_node(write, error):
                 self._request_full_sync()
-            self._record_outcome(write, error)
+            is_reported = isinstance(error, UnknownToken) and await self._report_orphans(write)
+            self._record_outcome(write, None if is_reported else error)
             # A scheduler logs out a token just before it removes the service. If the service remains, the next full
             # sync logs a warning.
             log_method = self._log.info if isinstance(error, UnknownToken) and not is_full else self._log.warn
@@ -403,6 +406,13 @@ class AntiEntropy:
         self._state.mark_synced(write)
         self._record_outcome(write, None)
         self._log_synced(write)
+
+    async def _report_orphans(self, write: SyncRequest) -> bool:
+        """Report the statuses in a write whose token was deleted. Return whether discovery lacks nothing of it."""
+        if self._report_orphan is None or write.node or write.is_deregistration:
+            return False
+        results = [await self._report_orphan(check_id) for check_id in write.checks]
+        return all(results) and not write.services
 
     def _may_lack_node(self, write: SyncRequest, error: Refused) -> bool:
         """Return whether a new refusal may mean that the servers have removed the node, which a full sync would fix.

@@ -485,9 +485,7 @@ class LocalState:
             if entry is not None and entry.service is request.service:
                 entry.in_sync = True
                 entry.has_new_tags = False
-        sent_checks = {check.check_id: check for check in (request.checks or ())}
-        if request.check is not None:
-            sent_checks[request.check.check_id] = request.check
+        sent_checks = _checks_by_id(request)
         for identity in write.checks:
             check_entry = self.checks.get(identity)
             if check_entry is not None and check_entry.check is sent_checks.get(identity):
@@ -500,15 +498,30 @@ class LocalState:
                 )
 
     def accept_denial(self, write: SyncRequest) -> None:
-        """Record that ACLs denied `write`, so that it is not retried until the next full sync."""
+        """Record that ACLs denied `write`, so that it is not retried until the next full sync.
+
+        A service may be registered with a new token while the write with its old one is in flight. That denial says
+        nothing about the new entry, so an entry that has changed in the meantime stays out of sync.
+        """
         if write.node:
             self.node_in_sync = True
-        for identity in write.services:
-            if (entry := self.services.get(identity)) is not None:
-                entry.in_sync = entry.refused = True
-        for identity in write.checks:
-            if (check_entry := self.checks.get(identity)) is not None:
-                check_entry.in_sync = check_entry.refused = True
+        for entry in self._unchanged_entries(write):
+            entry.in_sync = entry.refused = True
+
+    def _unchanged_entries(self, write: SyncRequest) -> list[ServiceEntry | CheckEntry]:
+        services = [self.services[identity] for identity in write.services if identity in self.services]
+        checks = [self.checks[identity] for identity in write.checks if identity in self.checks]
+        if isinstance(write.request, RegisterRequest):
+            sent_checks = _checks_by_id(write.request)
+            services = [entry for entry in services if entry.service is write.request.service]
+            checks = [entry for entry in checks if entry.check is sent_checks[entry.check.check_id]]
+        entries: list[ServiceEntry | CheckEntry] = [*services, *checks]
+        return [entry for entry in entries if entry.deleted == write.is_deregistration]
+
+
+def _checks_by_id(request: RegisterRequest) -> dict[str, HealthCheck]:
+    checks = (*(request.checks or ()), request.check)
+    return {check.check_id: check for check in checks if check is not None}
 
 
 def _is_in_catalog(old_entry: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:

@@ -240,9 +240,8 @@ class Persistence:
 
     def remove_check(self, identity: str) -> None:
         """Queue the removal of a check's file and its TTL state."""
-        self._ttl_states.pop(identity, None)
-        self._queue_removal("checks", identity)
-        self._queue_removal("checks/state", identity)
+        self.remove_check_definition(identity)
+        self.remove_state(identity)
 
     def remove_check_definition(self, identity: str) -> None:
         """Queue the removal of a check's file, but keep its TTL state."""
@@ -251,8 +250,7 @@ class Persistence:
     def remove_state(self, identity: str) -> None:
         """Queue the removal of a check's TTL state, if it has one."""
         self._ttl_states.pop(identity, None)
-        if self._data_dir and self._exists(self._path("checks/state", identity)):
-            self._queue_removal("checks/state", identity)
+        self._queue_removal("checks/state", identity)
 
     def save_state(self, state: TTLState) -> None:
         """Queue a TTL check's update to be saved. Identical updates within the same second are written once."""

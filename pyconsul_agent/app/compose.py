@@ -174,6 +174,7 @@ class Agent:
         sources = FindingSources(
             certificates=self._certificates,
             tokens=self._own_tokens,
+            local_state=self.state,
             sync=self._sync,
             overload=self._metrics.overload,
             http=lambda: self._http,
@@ -198,7 +199,7 @@ class Agent:
         tokens = self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
-        self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
+        self._sync = factories.make_anti_entropy(env, self.state, node, tokens, self._observed_status, log)
         self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
         start_remote_exec = None if options.disable_remote_exec else self._start_remote_exec
         self._user_events = UserEventHandler(self._events, start_remote_exec, log)
@@ -627,6 +628,9 @@ class Agent:
             self._sync.on_server_joined()
             self._cache.on_server_joined()
             self._connectivity_changed.notify()
+
+    def _observed_status(self, check_id: str) -> str | None:
+        return self._registry.observed_status(check_id)
 
     def _on_restored(self) -> None:
         self._sync.on_restored()

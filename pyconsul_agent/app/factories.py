@@ -19,6 +19,7 @@ from pyconsul_agent.agent.checks.docker import DockerExecutor
 from pyconsul_agent.agent.checks.runners import CheckDependencies
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.orphaned_checks import OrphanedChecks
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.providers import ProviderClient
 from pyconsul_agent.agent.persist import Persistence
@@ -208,7 +209,9 @@ def make_local_state(options: Options, node_id: str, tokens: OwnTokens, changed:
     )
 
 
-def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens, log: Log) -> AntiEntropy:
+def make_anti_entropy(
+    env: Env, state: LocalState, node: Node, tokens: OwnTokens, observed_status: Callable[[str], str | None], log: Log
+) -> AntiEntropy:
     """Create the task that syncs the local state to the catalog."""
     return AntiEntropy(
         state,
@@ -218,6 +221,7 @@ def make_anti_entropy(env: Env, state: LocalState, node: Node, tokens: OwnTokens
         cluster_size=lambda: len(node.lan_members()),
         agent_token=lambda: tokens.agent,
         check_node_ownership=node.lan.wait_until_id_is_uncontested,
+        report_orphan=OrphanedChecks(state, node, tokens, observed_status, log).report,
     )
 
 

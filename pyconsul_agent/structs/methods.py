@@ -85,6 +85,7 @@ from pyconsul_agent.structs.peering import (
 from pyconsul_agent.structs.requests import (
     AutopilotSetConfigRequest,
     ChecksInStateRequest,
+    CheckStatusRequest,
     CoordinateUpdateRequest,
     DatacentersRequest,
     DCSpecificRequest,
@@ -211,6 +212,7 @@ CATALOG_NODE_SERVICE_LIST = Method(
     "Catalog.NodeServiceList", NodeSpecificRequest, IndexedNodeServiceList, reads_peers=True
 )
 CATALOG_REGISTER = Method("Catalog.Register", RegisterRequest, Empty, write=True, metric="catalog.register")
+CATALOG_REPORT_STATUS = Method("Catalog.ReportStatus", CheckStatusRequest, bool, write=True, is_ours=True)
 CATALOG_SERVICE_LIST = Method("Catalog.ServiceList", DCSpecificRequest, IndexedServiceList, reads_peers=True)
 CATALOG_SERVICE_NODES = Method("Catalog.ServiceNodes", ServiceSpecificRequest, IndexedServiceNodes, reads_peers=True)
 CATALOG_VIRTUAL_IP = Method("Catalog.VirtualIPForService", ServiceSpecificRequest, str)

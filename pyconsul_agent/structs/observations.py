@@ -268,6 +268,8 @@ class Observations(Record, kw_only=True):
     """Whether the agent's last coordinate update was denied with its current token."""
     refusals: Mapping[str, str] = field(default_factory=dict)
     """The registrations that the servers reject, with their responses."""
+    orphaned_registrations: tuple[str, ...] = ()
+    """The registrations whose tokens no longer exist, named as in `refusals`."""
     disk: tuple[int, int] | None = None
     """Free and total bytes of the data directory."""
     disk_stalled_s: float = 0.0

@@ -147,6 +147,16 @@ class DeregisterRequest(WriteRequest):
     check_id: str = wire("CheckID", default="")
 
 
+class CheckStatusRequest(WriteRequest):
+    """Arguments of `Catalog.ReportStatus`, which is a pyconsul extension."""
+
+    datacenter: str = wire("Datacenter", default="")
+    node: str = wire("Node", default="")
+    service_id: str = wire("ServiceID", default="")
+    check_id: str = wire("CheckID", default="")
+    status: str = wire("Status", default="")
+
+
 class EventFireRequest(QueryOptions):
     """Arguments of `Internal.EventFire`."""
 

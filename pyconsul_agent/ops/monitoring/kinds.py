@@ -19,6 +19,8 @@ SILENT = "silent"
 HOLD_S = 4.0
 RENEWAL_HOLD_S = 15.0
 """How long a renewal must fail to be reported: longer than an election or a server restart."""
+ORPHAN_HOLD_S = 110.0
+"""How long a registration may outlast its token. Nomad can log out a task's token before it removes the service."""
 HANDOVER_S = 12.0
 """How long two leaders are tolerated. A former leader still reports itself as leader until its next check."""
 
@@ -505,7 +507,16 @@ KINDS: Mapping[str, Kind] = {
         "new one or restart its Nomad job.",
         hold_s=HOLD_S,
         public="The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
-        worsens=("token-too-weak",),
+        worsens=("token-too-weak", "registration-orphaned"),
+        mentions=(SERVICE_NAMES,),
+    ),
+    "registration-orphaned": Kind(
+        severity=WARNING,
+        when="the token that registered one of the agent's services or checks [was deleted]"
+        "(../guides/checks.md#when-a-token-is-deleted) or has expired. The finding appears after two to three minutes",
+        action="Register the service or check again with a valid token, or deregister it.",
+        hold_s=ORPHAN_HOLD_S,
+        public="The token of a registration no longer exists. Run `troubleshoot` on this agent's machine for details.",
         mentions=(SERVICE_NAMES,),
     ),
     "connect-ca-missing": Kind(

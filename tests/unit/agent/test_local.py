@@ -582,3 +582,13 @@ def test_denied_write_is_retried_once_without_blocking_others():
         assert (len(denied_requests), servers.reads) == (3, 2), "a known refusal starts no further full sync"
 
     drive(scenario)
+
+
+def test_denial_of_the_old_token_does_not_hold_back_the_new_one():
+    state, _ = make()
+    state.compare(NODE, [], [])
+    state.add_service(WEB, "old")
+    (write,) = state.plan()
+    state.add_service(replace(WEB), "new")
+    state.accept_denial(write)
+    assert [write.request.token for write in state.plan()] == ["new"]

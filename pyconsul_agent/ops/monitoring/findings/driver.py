@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.agent.antientropy import AntiEntropy
+from pyconsul_agent.agent.local import LocalState
 from pyconsul_agent.capabilities import (
     Capability,
     supports,
@@ -28,6 +29,7 @@ from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspe
 from pyconsul_agent.ops.monitoring.findings.disk_probe import DiskProbe
 from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
 from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
+from pyconsul_agent.ops.monitoring.findings.registration_tokens import RegistrationTokens
 from pyconsul_agent.ops.monitoring.findings.revert_detector import RevertDetector
 from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.record import Record, replace
@@ -103,6 +105,7 @@ class FindingSources(Record, kw_only=True):
 
     certificates: CertificateInspector
     tokens: OwnTokens
+    local_state: LocalState
     sync: AntiEntropy
     overload: OverloadTracker
     http: Callable[[], HTTPServer]
@@ -148,6 +151,9 @@ class Findings:
         self._reused_until = self._query_clients_until = self._retry_due_at = self._requested_at = -math.inf
         self._known_tokens: dict[str, tuple[bool, float]] = {}
         """Whether the servers know each secret, and when to ask again."""
+        self._registration_tokens = RegistrationTokens(
+            sources.local_state, lambda secret: _token_exists(node.look_up_token(secret))
+        )
         self._denied_secret: str | None = None
         self._gauge_labels: set[tuple[str, str]] = set()
 
@@ -247,6 +253,7 @@ class Findings:
             node_denied=self._sync.is_node_denied,
             coordinate_denied=self._denied_secret == self._tokens.agent,
             refusals=self._sync.refusals(),
+            orphaned_registrations=self._registration_tokens.orphans(),
             backups=self._backup_status(),
             takeover=self._sources.enrollment.takeover_status() if self._sources.enrollment else TakeoverStatus(),
             is_trial=options.enrolled is not None and options.enrolled.is_trial,
@@ -417,6 +424,7 @@ class Findings:
         ]
         if due_secrets:
             await run_all([check(secret) for secret in due_secrets])
+        await self._registration_tokens.look_up(now)
         unknown_tokens = tuple(
             name for name, secret in used_tokens.items() if secret in known_tokens and not known_tokens[secret][0]
         )

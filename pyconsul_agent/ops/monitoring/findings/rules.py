@@ -254,6 +254,10 @@ def _check_registrations(observations: Observations) -> Iterator[Condition]:
             continue  # the finding about the token already explains this
         summary = f"The servers refuse to register {subject} ({error})."
         yield Condition("registration-refused", observations.node, summary, subject)
+    for subject in observations.orphaned_registrations[:LISTED_ITEMS_MAX]:
+        if subject not in observations.refusals:
+            summary = f"The token that registered {subject} no longer exists."
+            yield Condition("registration-orphaned", observations.node, summary, subject)
     if not observations.has_synced and not observations.leaderless and not observations.call_errors:
         yield Condition(
             "not-observed",
