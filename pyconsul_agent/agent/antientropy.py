@@ -314,11 +314,14 @@ class AntiEntropy:
             datacenter=self._state.node.datacenter,
             node=self._state.node.name,
             token=self._agent_token(),
-            allow_stale=self.has_compared_catalog and on_reported is None,
+            # A follower may still have the tags from before this agent's last write, which look like an override.
+            allow_stale=self.has_compared_catalog and on_reported is None and not self._state.must_compare,
             max_stale_duration=duration(MAX_STALE_S),
         )
         node, services = await self._remote_services(request)
         checks = (await self._caller.call(HEALTH_NODE_CHECKS, request)).health_checks or ()
+        if self._restore_count and not self.has_compared_catalog:
+            self._state.prefer_local_tags()
         self._state.compare(node, services, checks)
         # Replies that were requested before a restore say nothing about the restored catalog.
         self.has_compared_catalog = self._restore_count == restore_count

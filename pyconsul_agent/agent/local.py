@@ -153,14 +153,17 @@ class LocalState:
 
     # --- changing ---------------------------------------------------------------------------------------------
 
-    def add_service(self, service: NodeService, token: str = "", *, from_config: bool = False) -> None:
-        """Add or replace a service."""
+    def add_service(
+        self, service: NodeService, token: str = "", *, from_config: bool = False, has_new_tags: bool = False
+    ) -> None:
+        """Add or replace a service. `has_new_tags` says that an unknown one cannot have been overridden yet."""
         old_entry = self.services.get(service.id)
         tags = tuple(service.tags or ())
-        # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
-        has_new_tags = self._has_compared_catalog and (
-            old_entry is None or old_entry.deleted or old_entry.defined_tags != tags
-        )
+        if old_entry is None:
+            # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
+            has_new_tags = has_new_tags or self._has_compared_catalog
+        else:
+            has_new_tags = old_entry.deleted or old_entry.has_new_tags or old_entry.defined_tags != tags
         entry = self.services[service.id] = ServiceEntry(
             service, token, from_config=from_config, defined_tags=tags, has_new_tags=has_new_tags
         )
@@ -168,6 +171,11 @@ class LocalState:
         if old_entry is not None and not service.enable_tag_override:
             entry.in_sync = _is_in_catalog(old_entry, entry) and old_entry.service == service
         self._notify(service.id)
+
+    def prefer_local_tags(self) -> None:
+        """Let the local tags overwrite the catalog's, which a restore has made older."""
+        for entry in self.services.values():
+            entry.has_new_tags = True
 
     def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
         """Replace the proxy settings of a live service. Watchers are notified even if nothing changed."""

@@ -126,6 +126,8 @@ class SavedService(Record):
 
     service: NodeService
     token: str = field(repr=False)
+    has_new_tags: bool = False
+    """Whether its tags had not reached the catalog, so that other tags there are no override."""
 
 
 class SavedCheck(Record):
@@ -218,11 +220,13 @@ class Persistence:
             self._log.error("Cannot save a definition to disk", path=path, error=str(error))
             self._failures.append((batch[path], error))
 
-    def save_service(self, service: NodeService, token: str) -> None:
+    def save_service(self, service: NodeService, token: str, *, has_new_tags: bool = False) -> None:
         """Queue a service to be saved."""
         body = {"Token": token, "Service": gojson.render(service), "Source": REMOTE}
         if service.locally_registered_as_sidecar:
             body["LocallyRegisteredAsSidecar"] = True
+        if has_new_tags:
+            body["HasNewTags"] = True
         self._write("services", service.id, body)
 
     def remove_service(self, identity: str) -> None:
@@ -480,7 +484,7 @@ def _parse_saved_service(body: Any) -> SavedService:
         _from_json(NodeService, _require_object(body["Service"])),
         locally_registered_as_sidecar=body.get("LocallyRegisteredAsSidecar") is True,
     )
-    return SavedService(service, str(body.get("Token", "")))
+    return SavedService(service, str(body.get("Token", "")), body.get("HasNewTags") is True)
 
 
 def _parse_saved_check(body: Any) -> SavedCheck:
