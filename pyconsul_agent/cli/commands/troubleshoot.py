@@ -24,6 +24,7 @@ from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.capabilities import (
     announced_release,
     is_pyconsul,
+    presented_version,
 )
 from pyconsul_agent.cli import unit_order
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
@@ -55,7 +56,6 @@ RESPONSE_TIMEOUT_S = 20.0
 RATE_LIMIT_RETRY_S = 3.0
 """How long a request is repeated while the agent returns 429."""
 PAUSE_S = 0.25
-SETTLE_WAIT_S = 6.0
 PROMOTION_WAIT_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
 UDP_SCHEME = "udp://"
@@ -108,6 +108,8 @@ class AgentObservations(Record):
     """The agent's findings, or None if it does not report any."""
     releases: Mapping[str, str] = field(default_factory=dict)
     """The release that each live member runs."""
+    presented_versions: Mapping[str, str] = field(default_factory=dict)
+    """The Consul version that each live pyconsul agent presents."""
     live_servers: int = 0
 
 
@@ -268,6 +270,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         divergence=diagnosis.get("Divergence") or (),
         findings=diagnosis.get("Findings"),
         releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in alive_members},
+        presented_versions=_presented_versions(alive_members),
         live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in alive_members),
     )
 
@@ -299,7 +302,16 @@ def _fetch_nodes(api: API) -> tuple[Any, APIError | None]:
 def _describe_release(tags: Mapping[str, str]) -> str:
     if release := announced_release(tags):
         return f"pyconsul {release}"
-    return "an earlier pyconsul" if is_pyconsul(tags) else f"Consul {tags.get('build', '').partition(':')[0]}"
+    return "an earlier pyconsul" if is_pyconsul(tags) else f"Consul {presented_version(tags)}"
+
+
+def _presented_versions(members: Iterable[Row]) -> dict[str, str]:
+    versions = {}
+    for member in members:
+        tags = member.get("Tags") or {}
+        if is_pyconsul(tags) and (version := presented_version(tags)):
+            versions[member["Name"]] = version
+    return versions
 
 
 def _read_or_none(api: API, read: Call[Any]) -> Any:
@@ -412,8 +424,13 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
         alive_count = sum(state == ALIVE for state in observations.members.values())
         context.print_line(f"{observations.name} is in a cluster of {alive_count}, its leader is {observations.leader}")
     releases = observations.releases if observations else {}
-    for release in sorted(set(releases.values())):
-        context.print_line(f"{release}: {', '.join(sorted(name for name in releases if releases[name] == release))}")
+    for line in _group_by_value(releases):
+        context.print_line(line)
+    version_lines = _group_by_value(observations.presented_versions if observations else {})
+    if len(version_lines) > 1:
+        context.print_line("note: the agents present different Consul versions; set the same present_version on all")
+        for line in version_lines:
+            context.print_line(f"    {line}")
     findings, problems = merge_absences(outcome.findings, outcome.problems, problems_count=False)
     for finding in findings:
         location = finding["Node"] or "the cluster"
@@ -429,6 +446,15 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     if not (outcome.faults or outcome.findings or has_problem):
         context.print_line("all is well")
     return int(outcome.is_broken)
+
+
+def _group_by_value(values: Mapping[str, str]) -> list[str]:
+    """Return a line for each distinct value, with the names of the agents that have it."""
+    lines = []
+    for value in sorted(set(values.values())):
+        names = sorted(name for name in values if values[name] == value)
+        lines.append(f"{value}: {', '.join(names)}")
+    return lines
 
 
 def _print_json(context: Context, outcome: Outcome) -> int:
@@ -455,7 +481,7 @@ def _settling_time_s(outcome: Outcome) -> float:
     kinds = [kind_named(finding["Kind"]) for finding in outcome.findings]
     if any(kind.ends_with_promotion for kind in kinds) and outcome.seen and outcome.seen.live_servers >= 3:
         return PROMOTION_WAIT_S
-    return SETTLE_WAIT_S if any(kind.is_awaited for kind in kinds) else 0.0
+    return max((kind.awaited_s for kind in kinds), default=0.0)
 
 
 def _wait_until_healthy(make_clients: Callable[[], Iterable[API]], wait_s: float) -> Outcome:

@@ -21,6 +21,8 @@ RENEWAL_HOLD_S = 15.0
 """How long a renewal must fail to be reported: longer than an election or a server restart."""
 ORPHAN_HOLD_S = 110.0
 """How long a registration may outlast its token. Nomad can log out a task's token before it removes the service."""
+SETTLING_S = 20
+"""The longest time that a transient finding normally lasts."""
 HANDOVER_S = 12.0
 """How long two leaders are tolerated. A former leader still reports itself as leader until its next check."""
 
@@ -63,8 +65,8 @@ class Kind(Record, kw_only=True):
     """Whether stopping the server would discard its data."""
     is_transient: bool = False
     """Whether it appears briefly at every startup or election."""
-    is_awaited: bool = False
-    """Whether it appears just after another agent's start, so that `troubleshoot -wait` gives it time to clear."""
+    awaited_s: float = 0.0
+    """How long `troubleshoot -wait` gives it to clear, because it appears just after an agent's start."""
     ends_with_promotion: bool = False
     """Whether a cluster has it until its new servers have become voters."""
     absence: str = ""
@@ -809,7 +811,7 @@ KINDS: Mapping[str, Kind] = {
         action="Run `troubleshoot` on that machine, and check that port 8301 is open for UDP.",
         topic=NETWORK,
         hides_findings=True,
-        is_awaited=True,
+        awaited_s=6.0,
     ),
     "agent-unobserved": Kind(
         severity=UNKNOWN,
@@ -829,7 +831,7 @@ KINDS: Mapping[str, Kind] = {
         action="Try again in a few seconds. If the finding persists, read the agent's log.",
         hides_findings=True,
         is_transient=True,
-        is_awaited=True,
+        awaited_s=SETTLING_S,
     ),
     "node-failed": Kind(
         severity=CRITICAL,

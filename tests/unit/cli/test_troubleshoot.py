@@ -460,3 +460,28 @@ def test_maintenance_excuses_only_the_absence_of_its_server_in_status(command, k
     assert code == expected_code
     assert f"{'critical' if code else 'warning'}: {node}: {kind}" in out + err
     assert away["Summary"] in out + err
+
+
+def test_different_presented_versions_are_mentioned_without_failing():
+    members = [
+        {"Name": name, "Status": 1, "Tags": {"build": f"{version}:", "pyconsul": VERSION}}
+        for name, version in (("a", "1.22.0"), ("b", "1.10.11"), ("c", "1.22.0"))
+    ]
+    code, out, err, _ = run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))
+    assert (code, err) == (0, "")
+    assert out.endswith("present_version on all\n    1.10.11: b\n    1.22.0: a, c\nall is well\n")
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("observed_at", "waited_s"), [(9, 9), (99, 20)])
+def test_wait_flag_waits_briefly_for_what_is_not_observed(monkeypatch, observed_at, waited_s):
+    pauses = []
+    monkeypatch.setattr(troubleshoot, "time", SimpleNamespace(monotonic=lambda: len(pauses), sleep=pauses.append))
+    finding = with_finding("unknown")[0] | {"Kind": "not-observed"}
+
+    def answer(*request):
+        diagnosis = {"Release": VERSION, "Findings": [finding] if len(pauses) < observed_at else []}
+        return agent(IN_CLUSTER | {"/v1/status/diagnosis": diagnosis})(*request)
+
+    code, _, _, _ = run_command(["troubleshoot", "-wait=60s"], answer)
+    assert (code, len(pauses)) == (0, waited_s)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.findings.redaction import readable_summary
 from pyconsul_agent.ops.monitoring.findings.rules import faults_of_peers, own_faults
-from pyconsul_agent.ops.monitoring.kinds import KINDS
+from pyconsul_agent.ops.monitoring.kinds import KINDS, SETTLING_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding, Reader
@@ -18,8 +18,6 @@ from pyconsul_agent.wire.go.gotime import format_time
 TEXT_MAX = 400
 """The maximum length of a text in characters, since some texts come from peers."""
 AGE_S_MAX = 10 * 365 * 86_400
-SETTLING_S = 20
-"""The longest time that a transient finding normally lasts."""
 SILENCE_WARNING_S = 60.0
 """How long a live agent may fail to report its findings before that is a warning. A restart takes less."""
 
