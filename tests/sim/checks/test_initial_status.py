@@ -1,0 +1,158 @@
+"""The status that a check starts with, and how long a TTL report lasts, through edits, reloads and restarts."""
+
+import asyncio
+
+import pytest
+
+from pyconsul_agent.agent.persist import BOOT_ID_FILE
+from pyconsul_agent.config import build
+from pyconsul_agent.swim.config import RESTART_GRACE_S
+from tests.support.acl_cluster import ROOT, simulate
+
+pytestmark = pytest.mark.gate
+
+
+def with_agent(scenario, **flags):
+    async def whole(site):
+        await scenario(await site.server(tokens={"default": ROOT}, **flags))
+
+    simulate(whole)
+
+
+def write_file(api, **definitions):
+    api.node.flags.update(build.check(definitions)[0])
+
+
+async def define(api, source, **fields):
+    """Add or change the check `job`."""
+    check = {"name": "job", **fields}
+    if source == "check":
+        await api.ok("PUT /v1/agent/check/register", check)
+    elif source == "service":
+        await api.ok("PUT /v1/agent/service/register", {"Name": "web", "Check": {"CheckID": "job", **check}})
+    else:
+        if source == "file":
+            write_file(api, checks=[check])
+        else:
+            write_file(api, services=[{"name": "web", "check": {"id": "job", **check}}])
+        await api.ok("PUT /v1/agent/reload")
+
+
+async def restart(api, *, after_s=0.0, is_planned=False):
+    await api.node.stop(for_restart=is_planned)
+    await asyncio.sleep(after_s)
+    api.node.start()
+    await api.node.cluster.until("it leads", lambda: api.node.is_leader, 20)
+
+
+async def report(api):
+    await api.ok("PUT /v1/agent/check/pass/job?note=done")
+    return asyncio.get_running_loop().time()
+
+
+def status(api):
+    return api.node.agent.state.check("job").status
+
+
+async def expiry_time(api):
+    await api.node.cluster.until("it expires", lambda: status(api) == "critical", 200)
+    return asyncio.get_running_loop().time()
+
+
+@pytest.mark.parametrize("source", ["check", "service", "file", "service in a file"])
+@pytest.mark.parametrize(("ttl_s", "stop_s"), [(15, None), (60, 35)])
+def test_report_lasts_for_the_new_ttl_from_its_own_time(source, ttl_s, stop_s):
+    async def scenario(api):
+        await define(api, source, ttl="30s")
+        reported_at = await report(api)
+        await asyncio.sleep(10)
+        await define(api, source, ttl=f"{ttl_s}s")
+        if stop_s is not None:
+            await restart(api, after_s=stop_s)
+        assert await expiry_time(api) - reported_at == pytest.approx(ttl_s - 0.4, abs=0.7)
+
+    with_agent(scenario)
+
+
+def test_planned_restarts_add_only_one_grace():
+    async def scenario(api):
+        await define(api, "check", ttl="60s")
+        reported_at = await report(api)
+        for _ in range(2):
+            await asyncio.sleep(20)
+            await restart(api, is_planned=True)
+        assert await expiry_time(api) - reported_at == pytest.approx(60 + RESTART_GRACE_S - 0.4, abs=0.7)
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize("end", ["expiry", "new status", "removal", "shorter TTL", "other service", "reboot"])
+def test_restart_revives_no_report_that_has_ended(end):
+    async def scenario(api):
+        await define(api, "file", ttl="30s")
+        await report(api)
+        check = {"name": "job", "ttl": "1h"}
+        if end == "expiry":
+            await asyncio.sleep(31)
+            await define(api, "file", ttl="1h")
+        elif end == "new status":
+            await define(api, "check", ttl="1h", status="critical")
+        elif end == "removal":
+            await define(api, "file", name="other", ttl="1h")
+        elif end == "shorter TTL":
+            await asyncio.sleep(20)
+            check["ttl"] = "15s"
+        elif end == "other service":
+            check["service_id"] = "web"
+        else:
+            files = api.node.agent._env.files
+            files.make_dirs(BOOT_ID_FILE.rpartition("/")[0])
+            files.write_atomic(BOOT_ID_FILE, b"next")
+        write_file(api, checks=[check], services=[{"name": "web"}])
+        await restart(api)
+        assert status(api) == "critical"
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize(("version", "expected"), [("1.16.4", "warning"), ("latest", "passing")])
+def test_only_a_different_status_changes_an_existing_check(version, expected):
+    async def scenario(api):
+        await define(api, "check", ttl="1h", status="critical")
+        await report(api)
+        for fields in ({"ttl": "2h", "status": "critical"}, {"ttl": "3h"}, {"tcp": "10.0.0.99:1", "interval": "9h"}):
+            await define(api, "check", **fields)
+            assert status(api) == "passing"
+        await define(api, "check", ttl="1h", status="warning")
+        assert status(api) == expected
+
+    with_agent(scenario, present_version=version)
+
+
+def test_repeated_registration_renews_only_a_check_without_a_report():
+    async def scenario(api):
+        async def keep_registering():
+            for _ in range(3):
+                await define(api, "service", ttl="5s", status="passing")
+                await asyncio.sleep(3)
+
+        await keep_registering()
+        assert status(api) == "passing"
+        await report(api)
+        await keep_registering()
+        assert status(api) == "critical"
+
+    with_agent(scenario)
+
+
+def test_aliases_follow_node_checks_at_once_and_then_rest():
+    async def scenario(api):
+        await api.ok("PUT /v1/agent/service/register", {"Name": "web"})
+        for name in ("job", "other"):
+            await define(api, "check", name=name, AliasService="web")
+        for enable, expected in (("true", "critical"), ("false", "passing")):
+            await api.ok(f"PUT /v1/agent/maintenance?enable={enable}")
+            await asyncio.sleep(0.1)  # virtual time passes only if the aliases stop waking each other
+            assert status(api) == expected
+
+    with_agent(scenario)
