@@ -124,3 +124,4 @@ class Reloader:
                 self._log.warn(text)
             self._apply_reloaded_options(new_options)
         reload_definitions(self._registry, definitions)
+        await self._registry.flush()  # or a crash would bring back what the files have replaced

@@ -156,3 +156,15 @@ def test_aliases_follow_node_checks_at_once_and_then_rest():
             assert status(api) == expected
 
     with_agent(scenario)
+
+
+def test_crash_after_a_reload_does_not_bring_back_a_replaced_check():
+    async def scenario(api):
+        await define(api, "check", ttl="1h")
+        await define(api, "file", ttl="1h")
+        api.node.kill()
+        write_file(api, checks=[])
+        await restart(api)
+        assert await api.ok("GET /v1/agent/checks") == {}
+
+    with_agent(scenario)
