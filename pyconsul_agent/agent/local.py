@@ -111,6 +111,8 @@ class LocalState:
         self._on_change = changed
         self._discard_output = discard_output
         self._tokens = tokens or OwnTokens()
+        self.on_services_synced: Callable[[], None] = lambda: None
+        """Called when the catalog has confirmed services, by a write or a comparison."""
         self._watchers: list[Callable[[str], None]] = []
 
     # --- reading ----------------------------------------------------------------------------------------------
@@ -351,6 +353,7 @@ class LocalState:
         )
         self._compare_services({service.id: service for service in services})
         self._compare_checks({check.check_id: check for check in checks})
+        self.on_services_synced()
 
     def _compare_services(self, remote: dict[str, NodeService]) -> None:
         for identity, entry in self.services.items():
@@ -493,6 +496,7 @@ class LocalState:
             if entry is not None and entry.service is request.service:
                 entry.in_sync = True
                 entry.has_new_tags = False
+                self.on_services_synced()
         sent_checks = _checks_by_id(request)
         for identity in write.checks:
             check_entry = self.checks.get(identity)

@@ -34,6 +34,7 @@ CORRUPT_SUFFIX = ".corrupt"
 LOCAL, REMOTE = "local", "remote"
 """The sources of a definition: local (the agent or its configuration) or remote (the HTTP API)."""
 LOCK_FILE = "agent.lock"
+SYNCED_TAGS_FILE = "synced-tags.json"
 STATUSES_FILE = "check-statuses.json"
 """The file of saved statuses.
 
@@ -126,8 +127,6 @@ class SavedService(Record):
 
     service: NodeService
     token: str = field(repr=False)
-    has_new_tags: bool = False
-    """Whether its tags had not reached the catalog, so that other tags there are no override."""
 
 
 class SavedCheck(Record):
@@ -220,13 +219,11 @@ class Persistence:
             self._log.error("Cannot save a definition to disk", path=path, error=str(error))
             self._failures.append((batch[path], error))
 
-    def save_service(self, service: NodeService, token: str, *, has_new_tags: bool = False) -> None:
+    def save_service(self, service: NodeService, token: str) -> None:
         """Queue a service to be saved."""
         body = {"Token": token, "Service": gojson.render(service), "Source": REMOTE}
         if service.locally_registered_as_sidecar:
             body["LocallyRegisteredAsSidecar"] = True
-        if has_new_tags:
-            body["HasNewTags"] = True
         self._write("services", service.id, body)
 
     def remove_service(self, identity: str) -> None:
@@ -325,6 +322,27 @@ class Persistence:
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             self._log.warn("Ignoring unreadable saved check statuses", path=path, error=str(error))
         return 0, {}
+
+    async def save_synced_tags(self, tags: Mapping[str, tuple[str, ...]]) -> None:
+        """Save the tags of `synced_tags`, by service ID. After a failure, which is only logged, there is no file."""
+        if not self._data_dir:
+            return
+        path = f"{self._data_dir}/{SYNCED_TAGS_FILE}"
+        data = json.dumps(tags).encode()
+        try:
+            await self._worker(lambda: _write_status(self._files, path, data))
+        except OSError as error:
+            self._log.warn("Cannot save the services' tags to disk", path=path, error=str(error))
+
+    def load_synced_tags(self) -> dict[str, tuple[str, ...]] | None:
+        """Load the tags written by `save_synced_tags`, or return None if the file is missing or unreadable."""
+        path = f"{self._data_dir}/{SYNCED_TAGS_FILE}"
+        try:
+            if self._data_dir and self._files.exists(path):
+                return {identity: tuple(tags) for identity, tags in self._read_object(path).items()}
+        except (OSError, ValueError, TypeError, RecursionError) as error:
+            self._log.warn("Ignoring the unreadable saved tags of services", path=path, error=str(error))
+        return None
 
     def _is_from_this_boot(self, body: Mapping[str, object]) -> bool:
         """Return whether a status was saved since the machine's boot. Consul and 0.7.0 do not record that."""
@@ -484,7 +502,7 @@ def _parse_saved_service(body: Any) -> SavedService:
         _from_json(NodeService, _require_object(body["Service"])),
         locally_registered_as_sidecar=body.get("LocallyRegisteredAsSidecar") is True,
     )
-    return SavedService(service, str(body.get("Token", "")), body.get("HasNewTags") is True)
+    return SavedService(service, str(body.get("Token", "")))
 
 
 def _parse_saved_check(body: Any) -> SavedCheck:

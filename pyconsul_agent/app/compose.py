@@ -296,6 +296,8 @@ class Agent:
             self._registry.saved_statuses.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.saved_statuses.run(), "statuses of checks")
+        self._registry.synced_tags.load()
+        self._tasks.start(self._registry.synced_tags.run(), "synced tags")
         await self._recover_quorum()
         if options.auto_encrypt.tls:
             await self._run_auto_encrypt()

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.config import build
 from tests.sim.single import send, with_agents
 
 pytestmark = pytest.mark.gate
@@ -58,6 +59,20 @@ def test_agents_tags_win_after_a_restore_and_a_later_override_stays():
         await restart(run)
         assert await tags_after(run, 10) == ["drained"]
         await register(run, "primary")
+        assert await tags_after(run, 5) == ["drained"]
+
+    with_agents(scenario)
+
+
+def test_tags_that_were_edited_in_a_file_reach_the_catalog_after_a_restart():
+    async def scenario(run):
+        for tag in ("replica", "primary"):
+            service = {"name": "pg", "tags": [tag], "enable_tag_override": True}
+            run.nodes["client1"].flags.update(build.check({"services": [service]})[0])
+            await restart(run)
+            assert await tags_after(run, 5) == [tag]
+        await override(run, "drained")
+        await restart(run)
         assert await tags_after(run, 5) == ["drained"]
 
     with_agents(scenario)
