@@ -30,6 +30,8 @@ class Program:
 
     words: tuple[str, ...]
     version: str
+    is_latest: bool = False
+    """Whether pyconsul presents `latest` instead."""
 
 
 def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = True, number: int = 0) -> Json:
@@ -45,6 +47,7 @@ def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = 
         "ports": ports,
         "disable_update_check": True,
         "disable_coordinates": True,
+        "check_update_interval": "0s",  # otherwise an output reaches the catalog at a random time
         "log_level": "warn",
         "connect": {"enabled": True, "ca_config": {"cluster_id": ROOT}},
         "autopilot": {"server_stabilization_time": "1s"},
@@ -92,8 +95,14 @@ class Agent:
         self.name, self.address, self._is_ours = name, address, program.words == OURS
         file = folder / f"{address}.json"
         file.write_text(json.dumps(config))
-        words = words_of(program.words, name, address, folder / address, f"-config-file={file}")
+        self._data_dir = folder / address
+        self._definitions = folder / f"{address}-definitions.json"
+        self.define("{}")
+        flags = [f"-config-file={path}" for path in (file, self._definitions)]
+        words = words_of(program.words, name, address, self._data_dir, *flags)
         environ = {"PYCONSUL_PRESENT_VERSION": LATER if program.version == LATER else "", "TMPDIR": str(folder)}
+        if program.is_latest:
+            environ["PYCONSUL_PRESENT_VERSION"] = "latest"
         self.process = AgentProcess(words, address, folder / f"{address}.log", environ=environ).start()
         self._connection = self.connect()
 
@@ -101,6 +110,22 @@ class Agent:
         """Stop the agent immediately."""
         self._connection.close()
         self.process.kill()
+
+    def define(self, text: str) -> None:
+        self._definitions.write_text(text)
+
+    def restart(self) -> None:
+        self.stop()
+        self.process.start()
+        self.wait_for(lambda: b"8300" in self.http("GET", "/v1/status/leader").body, "a leader")
+
+    def forget_definitions(self) -> None:
+        """Empty the file of definitions, and remove the TTL reports that Consul keeps of checks that it once had."""
+        self.define("{}")
+        if (reply := self.http("PUT", "/v1/agent/reload")).status != 200:
+            raise OSError(f"{self.address} does not reload: {reply.body}")
+        for path in self._data_dir.glob("checks/state/*"):
+            path.unlink(missing_ok=True)
 
     def connect(self) -> HTTPConnection:
         """Open another connection to the agent's API."""

@@ -9,7 +9,20 @@ from dataclasses import replace
 from typing import Any, Protocol
 
 from conformance.differences import envoy, tokens
-from conformance.differences.messages import ABSENT, JUST_BEFORE, ROOT, SNAPSHOT, Reply, Request, with_option
+from conformance.differences.messages import (
+    ABSENT,
+    JUST_BEFORE,
+    OVERRIDE,
+    RELOAD,
+    RESTART,
+    ROOT,
+    SNAPSHOT,
+    SYNCED,
+    Json,
+    Reply,
+    Request,
+    with_option,
+)
 from conformance.differences.xds_stream import Stream
 from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns
@@ -20,6 +33,7 @@ PLACEHOLDER = re.compile(r"<\w+>")
 GENERATED_ID = re.compile(r"\b(?!0000)[0-9a-f]{8}-[0-9a-f-]{27}")
 COUNTER = re.compile(r'("Index":|"LastContact":|modify index )\d+( != \d+)?')
 ROW_INDEX = re.compile(r'(?<=(?:Create|Modify)Index":)[1-9]\d*')
+NODE_VERSION = re.compile(r'(?<="consul-version":")[^"]+')
 EXPOSED_PORT = re.compile(r'("ExposedPort":|<self>:)3\d{4}\b')
 """Matches exposed ports. Consul does not release all of them, so the next port depends on earlier sequences."""
 TIME_OR_HASH = re.compile(r'"2\d{3}-\d\d-\d\dT[^"]+"|(?<="Hash":)("[^"]+"|[1-9]\d*)')
@@ -38,6 +52,12 @@ class Line(Protocol):
 
     def converse(self, stream: Stream) -> None:
         """Run an xDS stream on the agent's gRPC port until the stream is complete or goes quiet."""
+
+    def define(self, text: str) -> None:
+        """Replace the JSON file that defines the agent's services and checks."""
+
+    def restart(self) -> None:
+        """Kill the agent, start it again, and wait until it responds."""
 
     def wait_for(self, look: Callable[[], Any], what: str) -> None:
         """Return once `look` is true."""
@@ -80,7 +100,14 @@ class Caller:
         path, text = (
             PLACEHOLDER.sub(lambda m: names.get(m[0], ABSENT), template) for template in self._with_indexes(request)
         )
-        reply = self.line.http(request.method, path, text.encode(), request.token)
+        if request.method in (RELOAD, RESTART) and text:
+            self.line.define(text)
+        if request.method == RESTART:
+            return self._restart()
+        if request.method == OVERRIDE:
+            return self._override(path, request.body)
+        method = "PUT" if request.method == RELOAD else request.method
+        reply = self.line.http(method, path, text.encode(), request.token)
         if request.makes and reply.status == 200:
             self.ids[request.makes] = json.loads(reply.body)["ID"]
         body = self._normalize_body(reply.body)
@@ -90,6 +117,10 @@ class Caller:
         """Perform a read of any kind and return the normalized response."""
         if request.method == "ENVOY":
             return self._resources(request.path)
+        if request.method == SYNCED:
+            reply = self.line.http("GET", f"/v1/{request.path}")
+            text = NODE_VERSION.sub("<version>", ROW_INDEX.sub("0", reply.body.decode()))
+            return Reply(reply.status, self._normalize_body(text.encode()))
         if request.method != "GET":
             return self._resolve(request.path, request.method)
         path = PLACEHOLDER.sub(lambda m: self.ids.get(m[0], ABSENT), request.path)
@@ -133,6 +164,28 @@ class Caller:
     def _current(self, method: str, path: str, body: str = "") -> str:
         indexes = re.findall(rb'"ModifyIndex":(\d+)', self.line.http(method, path, body.encode()).body)
         return indexes[-1].decode() if indexes else "0"
+
+    def _restart(self) -> Reply:
+        """Restart the agent, and wait for its first full sync, which removes a service that it does not know."""
+        self._register_in_catalog({"Service": "unknown"})
+        self.line.restart()
+        self.line.wait_for(lambda: self.line.http("GET", "/v1/catalog/service/unknown").body == b"[]", "a full sync")
+        return Reply(200, "")
+
+    def _override(self, service_id: str, tags: list[str]) -> Reply:
+        services = json.loads(self.line.http("GET", f"/v1/catalog/node/{self._node_name()}").body)["Services"]
+        if services.get(service_id, {}).get("EnableTagOverride"):
+            self._register_in_catalog(services[service_id] | {"Tags": tags})
+        return Reply(200, "")
+
+    def _register_in_catalog(self, service: Json) -> None:
+        body = {"Node": self._node_name(), "SkipNodeUpdate": True, "Service": service}
+        reply = self.line.http("PUT", "/v1/catalog/register", json.dumps(body).encode())
+        if reply.status != 200:
+            raise OSError(f"{self.line.address} refuses {body}: {reply.body}")
+
+    def _node_name(self) -> str:
+        return json.loads(self.line.http("GET", "/v1/agent/self").body)["Config"]["NodeName"]
 
     def _snapshot(self, request: Request) -> Reply:
         if request.method == "GET" or request.body == JUST_BEFORE:

@@ -43,6 +43,8 @@ class Difference:
     """The pyconsul server's own diagnosis when its rows differ from a Consul server's in the same cluster."""
     instances: Sequence[Json] = field(default=(), compare=False)
     """The instances that Consul lists for the read's token, if the read is one of `pair.DERIVED`."""
+    rows: tuple[Any, Any] = field(default=(None, None), compare=False)
+    """Our innermost object that contains the difference, and Consul's."""
 
     @property
     def may_be_delay(self) -> bool:
@@ -56,23 +58,29 @@ class Difference:
 
 def unequal(ours: Any, real: Any, path: str = "") -> Iterator[tuple[str, Any, Any]]:
     """Find the paths at which two JSON values differ, with object names removed from the paths."""
+    return (found[:3] for found in _unequal_in_rows(ours, real, path, (None, None)))
+
+
+def _unequal_in_rows(ours: Any, real: Any, path: str, rows: tuple[Any, Any]) -> Iterator[tuple[str, Any, Any, Any]]:
     if ours == real:
         return
     if isinstance(ours, dict) and isinstance(real, dict):
         for key in real | ours:
             name = key if re.fullmatch("[A-Z][A-Za-z]+", key) and key.lower() not in SERVICES else "*"
-            yield from unequal(ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{path}.{name}")
+            yield from _unequal_in_rows(
+                ours.get(key, "<absent>"), real.get(key, "<absent>"), f"{path}.{name}", (ours, real)
+            )
     elif not (isinstance(ours, list) and isinstance(real, list)):
-        yield path, ours, real
+        yield path, ours, real, rows
     elif path in NEIGHBORS:
-        yield from _unequal_neighbors(ours, real, path)
+        yield from ((*found, rows) for found in _unequal_neighbors(ours, real, path))
     elif len(ours) != len(real) or (path == ".Errors" and _failed_op_indexes(ours) != _failed_op_indexes(real)):
-        yield f"{path} rows", [row for row in ours if row not in real], [row for row in real if row not in ours]
+        yield f"{path} rows", [row for row in ours if row not in real], [row for row in real if row not in ours], rows
     elif all(row in real for row in ours) and all(row in ours for row in real):
-        yield f"{path} order", ours, real
+        yield f"{path} order", ours, real, rows
     else:
         for our_item, other in zip(ours, real, strict=True):
-            yield from unequal(our_item, other, path)
+            yield from _unequal_in_rows(our_item, other, path, rows)
 
 
 def _failed_op_indexes(errors: list[Json]) -> list[int]:
@@ -107,12 +115,13 @@ def compare(ours: Reply, real: Reply, read: Request | None) -> list[Difference]:
         )
         return [Difference(harm if read else "status", location, ours.body, real.body, read)]
     differences = []
-    for location, our_value, other in unequal(ours.body, real.body):
-        is_text = isinstance(other, str) and real.status >= 400
+    is_health = bool(read and read.path.startswith("/v1/agent/health/"))  # its 429 and 503 are no errors
+    for location, our_value, other, rows in _unequal_in_rows(ours.body, real.body, "", (None, None)):
+        is_text = isinstance(other, str) and real.status >= 400 and not is_health
         location = (
             error_summary(other)
             if is_text
             else location.strip() or f"{json.dumps(our_value)[:5]} for {json.dumps(other)[:5]}"
         )
-        differences.append(Difference("text" if is_text else harm, location, our_value, other, read))
+        differences.append(Difference("text" if is_text else harm, location, our_value, other, read, rows=rows))
     return differences

@@ -57,14 +57,20 @@ def _list_cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         for family in config.getoption("families").split(",")
         if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
         and (
-            family not in ("api", "later", "peering", "sites", "jwt", "transparent")
+            family not in ("api", "later", "local", "peering", "sites", "jwt", "transparent")
             or config.getoption("beside") == LATER
         )
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _parse_seeds(config) if choices]
     return sorted(
         cases,
-        key=lambda case: (case[0], case[1] in ("acl", "jwt"), FAMILIES[case[1]].is_peered, FAMILIES[case[1]].is_local),
+        key=lambda case: (
+            case[0],
+            case[1] in ("acl", "jwt"),
+            FAMILIES[case[1]].is_peered,
+            FAMILIES[case[1]].is_local,
+            case[1] == "local",
+        ),
     )
 
 
@@ -97,9 +103,9 @@ def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     with claimed_net(worker_ip("127.0.77")) as net:
         pair = Pair(Setup(our_program, real), net)
 
-        def pair_of(layout: str, acl: bool, grpc: bool = False, peered: bool = False) -> Pair:
+        def pair_of(layout: str, acl: bool, grpc: bool = False, peered: bool = False, only_local: bool = False) -> Pair:
             nonlocal pair
-            if pair.setup != (setup := Setup(our_program, real, layout, acl, grpc, peered)):
+            if pair.setup != (setup := Setup(our_program, real, layout, acl, grpc, peered, only_local)):
                 pair.close()
                 pair = Pair(setup, net)
             return pair

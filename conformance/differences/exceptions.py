@@ -9,8 +9,10 @@ from dataclasses import dataclass
 from typing import Any
 from urllib.parse import parse_qsl
 
+from conformance.differences import local_exceptions as local
 from conformance.differences.compare import Difference
 from conformance.differences.families import SERVICES
+from conformance.differences.local_writes import OVERRIDDEN_TAG
 from conformance.differences.messages import SNAPSHOT, Json, Request
 from pyconsul_agent.state.mixed_servers import ENTRY_CASE_MISMATCH, IGNORED_CAS_FAILURE
 
@@ -329,7 +331,8 @@ def _is_judged_by_name(found: Difference, steps: Steps) -> bool:
 
 
 def _stays_in_maintenance(found: Difference, steps: Steps) -> bool:
-    return found.real == "<absent>" and found.ours["CheckID"] == f"_service_maintenance:{found.ours['ServiceID']}"
+    rows = found.ours if isinstance(found.ours, list) else [found.ours]
+    return found.real in EMPTY and all(row["CheckID"] == f"_service_maintenance:{row['ServiceID']}" for row in rows)
 
 
 def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
@@ -341,6 +344,8 @@ def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
 
 
 PAGE = "reference/differences.md"
+LOCAL_RESULT = r"^state: (agent/checks \.\*|SYNCED:health/state )\.(Status|Output)$"
+LOCAL_TAGS = r"^(state|answer): (agent/|SYNCED:).*Tags( rows)?$"
 NODE_WRITE = r"/v1/(catalog/register|txn) "
 
 
@@ -417,7 +422,50 @@ EXCEPTIONS = [
     DocumentedDifference(
         PAGE,
         "A service stays in maintenance, even with `replace-existing-checks`.",
-        Case(r"^state: agent/checks \.\*$", r"\?replace-existing-checks", _stays_in_maintenance),
+        Case(
+            r"^state: (agent/checks \.\*|SYNCED:health/state rows)$",
+            r"\?replace-existing-checks",
+            _stays_in_maintenance,
+        ),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "A check that moves to another service, or between a service and the node, starts as a new one",
+        Case(LOCAL_RESULT, holds=local.has_moved),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "A TTL report ends when its check is removed from a file, or gets another type.",
+        Case(LOCAL_RESULT, "^RESTART|^RELOAD|/register", local.revives_an_ended_report),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "A TTL check inside a service in a file keeps its report through a restart",
+        Case(LOCAL_RESULT, "^RESTART", local.restores_a_nested_report),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "A check that is registered again with another type stops running as the old type.",
+        Case(r"^status: 500 for 200 CheckID does not have associated TTL", holds=local.is_no_longer_ttl),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "The catalog shows a check's new `Type`, `Interval` and `Timeout` only once something else in it changes.",
+        Case(
+            r"^state: SYNCED:health/state \.(Type|Interval|Timeout)$", "^RESTART|^RELOAD|/register", local.was_redefined
+        ),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "With `EnableTagOverride`, tags that exist only in the catalog are kept",
+        Case(LOCAL_TAGS, holds=local.keeps_an_override),
+        # Each agent shows an override only after its next full sync.
+        Case(r"^(state|answer): agent/.*Tags( rows)?$", holds=lambda found, _: OVERRIDDEN_TAG in str(found.real)),
+    ),
+    DocumentedDifference(
+        PAGE,
+        "Tags that were edited while the agent was stopped replace those in the catalog.",
+        Case(LOCAL_TAGS, "^RESTART", local.applies_edited_tags),
     ),
     DocumentedDifference(
         PAGE,

@@ -105,6 +105,13 @@ FAMILIES = {
     "agent": Family(
         "local:8 local_check:3 local_end:2 entry:2", "agent/checks", "agent/services", length=25, is_local=True
     ),
+    "local": Family(
+        "own_service:5 own_check:4 own_removal:2 ttl_report:6 maintenance:2 override:2 reload:3",
+        "agent/checks SYNCED:health/state/any SYNCED:catalog/service/web SYNCED:catalog/service/db",
+        "agent/services agent/health/service/name/web agent/health/service/id/db",
+        length=24,
+        is_local=True,
+    ),
     "envoy": Family(
         "local:5 local_end:1 entry:8 intention:3 instance:4", "agent/checks", "ENVOY:{p}", length=25, is_local=True
     ),
@@ -139,7 +146,7 @@ POOLS = {"{n}": NODES, "{s}": SERVICES, "{g}": GATEWAYS, "{k}": KEYS, "{c}": KIN
 
 
 def make_read(text: str, token: str = "") -> Request:
-    """Build the read request for `/v1/path`, `A:name`, `SRV:name` or `ENVOY:proxy`."""
+    """Build the read request for `/v1/path`, `A:name`, `SRV:name`, `SYNCED:path` or `ENVOY:proxy`."""
     method, path = ("GET", text) if text.startswith("/") else text.split(":", 1)
     return Request(method, path, token=token, route=text)
 

@@ -19,6 +19,12 @@ PEER = "p"
 """The name of the peering, at both of its ends."""
 PEER_CLUSTER = "000000b0-0000-4000-8000-000000000000"
 """The ID in the peer's trust domain."""
+RELOAD, RESTART = "RELOAD", "RESTART"
+"""The methods of steps whose body replaces the agent's file of definitions. Without a body, the file stays."""
+OVERRIDE = "OVERRIDE"
+"""The method of a step that gives a local service other tags in the catalog, if the service allows that."""
+SYNCED = "SYNCED"
+"""The method of a read of what the agent has synced to the catalog. Indexes are ignored, as syncs may repeat."""
 JUST_BEFORE = "<a snapshot taken just before>"
 
 
@@ -45,7 +51,7 @@ class Request:
     @property
     def is_local(self) -> bool:
         """Whether the request concerns the agent's own services, which lag behind the servers' state."""
-        return self.method == "ENVOY" or self.path.startswith("/v1/agent/")
+        return self.method in ("ENVOY", SYNCED) or self.path.startswith("/v1/agent/")
 
     @property
     def is_imported(self) -> bool:

@@ -8,6 +8,7 @@ import shutil
 import tempfile
 import time
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -16,7 +17,7 @@ from conformance.differences.agents import Agent, ConsulDeadlock, Program, confi
 from conformance.differences.caller import Caller, Line
 from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
-from conformance.differences.messages import PEER, PEER_CLUSTER, SNAPSHOT, Json, Reply, Request
+from conformance.differences.messages import PEER, PEER_CLUSTER, RESTART, SNAPSHOT, Json, Reply, Request
 from conformance.differences.site_writes import AT_THE_PEER
 from conformance.differences.watchers import REFRESHED_PATHS, Watchers
 from tests.support.waiting import TimedOut, wait_for
@@ -51,6 +52,8 @@ class Setup:
     grpc: bool = True
     """Whether to open the gRPC port. Only proxies need it, and a Consul server also shows it in the catalog."""
     peered: bool = False
+    only_local: bool = False
+    """Whether the steps change only the agent's own state, so that emptying the agent also empties the catalog."""
 
 
 class Side:
@@ -109,13 +112,17 @@ class Side:
                 return True
         return False
 
+    def deregister_all(self) -> None:
+        """Remove the agent's services and checks."""
+        for kind in ("service", "check"):
+            for name in json.loads(self.asked.http("GET", f"/v1/agent/{kind}s").body):
+                self.asked.http("PUT", f"/v1/agent/{kind}/deregister/{name}")
+
     def restore(self) -> None:
         """Return to the empty state."""
         if self._importer:
             self._unpeer(self._importer.line)
-        for kind in ("service", "check"):
-            for name in json.loads(self.asked.http("GET", f"/v1/agent/{kind}s").body):
-                self.asked.http("PUT", f"/v1/agent/{kind}/deregister/{name}")
+        self.deregister_all()
         if (reply := self.server.http("PUT", SNAPSHOT, self.empty)).status != 200:
             raise OSError(f"{self.server.address} restores no snapshot: {reply.body}")
         if self._importer:
@@ -170,7 +177,11 @@ class Pair:
             side.watchers.close()
             side.caller.forget()
         for side in self._writers:
-            side.restore()
+            if self.setup.only_local:
+                side.deregister_all()
+                side.asked.forget_definitions()
+            else:
+                side.restore()
 
     def close(self) -> None:
         """Stop the agents and remove their data. Idempotent."""
@@ -230,6 +241,8 @@ class Pair:
             )
             | role
         )
+        if self.setup.only_local:  # only `latest` numbers checks and ignores a changed `Status` as Consul does
+            program = replace(program, is_latest=True)
         self._agents.append(Agent(program, name, f"{self._net}.{host}", self._folder, config))
         return self._agents[-1]
 
@@ -276,6 +289,9 @@ class Pair:
         If an entry would break several chains, Consul reports one at random, so the write is retried until both agents
         report the same chain.
         """
+        if step.method == RESTART:  # most of it is waiting
+            with ThreadPoolExecutor() as pool:
+                return list(pool.map(lambda side: side.caller.write(step), self._writers))
         replies = [side.caller.write(step) for side in self._writers]
         for _ in range(REFUSALS_MAX if step.path.startswith("/v1/config") else 0):
             if replies[0].body == replies[-1].body or any(reply.status != 500 for reply in replies):
@@ -302,9 +318,13 @@ class Pair:
         if any(read.method == "ENVOY" for read in reads):
             time.sleep(COALESCE_S)
         all_differences = []
+        started_at = time.monotonic()
         for read in reads:
             if read.is_local or read.is_imported:
-                all_differences += self._at_last(read, known, watch_s + CATCH_UP_S)
+                timeout_s = watch_s + CATCH_UP_S
+                if self.setup.only_local:  # all of these reads wait for the same sync
+                    timeout_s = max(0.0, timeout_s - (time.monotonic() - started_at))
+                all_differences += self._at_last(read, known, timeout_s)
                 continue
             ours, real = (side.caller.read(read) for side in self.sides)
             all_differences += (differences := compare(ours, real, read))

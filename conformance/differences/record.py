@@ -42,6 +42,8 @@ class _ClusterLine:
 def record(pair: Pair, name: str) -> bool:
     """Record one sequence. Return False if Consul's responses vary."""
     sequence = sequences.load(name)
+    for side in pair.sides:
+        side.asked.forget_definitions()
     pair.reset()
     pair.settle()
     callers = [Caller(_ClusterLine(pair))] if sequence.mixed else [side.caller for side in pair.sides]

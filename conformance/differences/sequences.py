@@ -2,8 +2,8 @@
 
 A file has `about`, `mixed`, `requests` and `reads`, and `beside` unless that is 1.16.4.
 A request is `[method, path, body]`, with a fourth item for `token` and `makes` where needed; without `makes`, what a
-request creates is numbered by its kind. A read is a path, `A:name`, `SRV:name` or `ENVOY:proxy`, or a list of that and
-a token.
+request creates is numbered by its kind. A read is a path, `A:name`, `SRV:name`, `SYNCED:path` or `ENVOY:proxy`,
+or a list of that and a token.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any
 from conformance.differences.agents import LATER
 from conformance.differences.caller import Caller
 from conformance.differences.families import make_read
-from conformance.differences.messages import SNAPSHOT, Json, Request
+from conformance.differences.messages import SNAPSHOT, SYNCED, Json, Request
 
 SEQUENCES = Path(__file__).parent / "sequences"
 RECORDINGS = Path(__file__).parent / "recordings"
@@ -51,6 +51,11 @@ class SavedSequence:
             request.token or request.path.startswith("/v1/acl/") or '"JWT"' in str(request)
             for request in (*self.steps, *self.reads)
         )
+
+    @property
+    def needs_latest(self) -> bool:
+        """Whether it reads what an agent has synced, as the `local` family does, in which we present `latest`."""
+        return any(read.method == SYNCED for read in self.reads)
 
     def text(self) -> str:
         """Return the contents of the sequence's file."""

@@ -22,6 +22,10 @@ REQUIRED_KEYS = {
     "LockDelay",
     "TTL",
     "Interval",
+    "name",
+    "ttl",
+    "tcp",
+    "interval",
 }
 """Fields that are never removed, because the request would just be rejected or a lock would block."""
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -11,8 +12,9 @@ from conformance.differences.agents import GRPC_PORT, LATER, TIMEOUT_S, configur
 from conformance.differences.caller import Caller
 from conformance.differences.messages import SNAPSHOT, Reply
 from conformance.differences.xds_stream import Stream
+from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.sim.cluster import Cluster
+from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.http_client import request
 from pyconsul_agent.sim.world import World
@@ -24,7 +26,8 @@ class SimulatedLine:
 
     address = "192.0.2.11"
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, node: Node) -> None:
+        self._node = node
         self._world, self._net = world, make_env(world, world.host("192.0.2.200")).net
 
     def pause(self, seconds: float) -> None:
@@ -58,6 +61,14 @@ class SimulatedLine:
 
         self._world.run(exchange())
 
+    def define(self, text: str) -> None:
+        self._node.flags.update(build.check({"services": [], "checks": []} | json.loads(text))[0])
+
+    def restart(self) -> None:
+        self._node.kill()
+        self._node.start()
+        self.wait_for(lambda: self._node.is_leader, "the restart")
+
     def wait_for(self, look: Callable[[], Any], what: str) -> None:
         for _ in range(int(TIMEOUT_S)):
             if look():
@@ -67,17 +78,18 @@ class SimulatedLine:
 
 
 @contextlib.contextmanager
-def run_simulated_server(version: str, *, acl: bool) -> Iterator[SimulatedLine]:
+def run_simulated_server(version: str, *, acl: bool, is_latest: bool = False) -> Iterator[SimulatedLine]:
     """Run a simulated server for comparison with this Consul version.
 
     It starts in the same state as real agents do for a sequence, and must not log an internal error.
     """
     with World(seed=1) as world:
-        cluster, line = Cluster(world), SimulatedLine(world)
-        version_options = {"present_version": LATER} if version == LATER else {}
+        cluster = Cluster(world)
+        version_options = {"present_version": "latest" if is_latest else LATER} if version == LATER else {}
         node = cluster.add(
-            "server0", line.address, **configuration(version, acl=acl), **version_options, bootstrap=True
+            "server0", SimulatedLine.address, **configuration(version, acl=acl), **version_options, bootstrap=True
         )
+        line = SimulatedLine(world, node)
         node.start()
         world.run(cluster.until("the server runs", lambda: node.running, TIMEOUT_S))
         prepare(Caller(line), version)

@@ -115,3 +115,21 @@ def test_allowlist_and_denylist_rules_are_equivalent():
         {"action": "DENY", "policies": {"a": {"principals": [by_pattern], "permissions": [{"any": 1}]}}},
     ):
         assert [envoy.is_allowed(rules, source, "/a") for source in ("web", "db")] == [False, True]
+
+
+def test_local_exceptions_do_not_hide_a_lost_report():
+    """An edit or a restart may lose a report only if the check has moved, left the file or changed its type."""
+    read = replace(make_read("/v1/agent/checks"), route="agent/checks", stored=True)
+    ours, real = (
+        Reply(200, {"c1": {"CheckID": "c1", "ServiceID": "", "Status": status, "Output": output}})
+        for status, output in (("critical", ""), ("passing", "report1"))
+    )
+    difference = compare(ours, real, read)[0]
+    check = {"name": "c1", "ttl": "1h"}
+    reload = Request("RELOAD", "/v1/agent/reload", {"checks": [check]})
+    steps = [reload, Request("PUT", "/v1/agent/check/pass/c1?note=report1")]
+    edit = Request("PUT", "/v1/agent/check/register", check | {"ttl": "2h"})
+    for last_step in (edit, reload, replace(reload, method="RESTART")):
+        assert not explanation(difference, [*steps, last_step])
+        assert explanation(difference, [*steps, replace(reload, body={}), last_step])
+    assert explanation(difference, [*steps, replace(edit, body=check | {"service_id": "web"})])

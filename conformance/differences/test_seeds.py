@@ -18,7 +18,11 @@ def test_random_sequence_matches_consul(layout, family, seed, pair_of, pytestcon
     """A failure lists its findings, each with the file of its sequence."""
     beside = pytestconfig.getoption("beside")
     is_later = beside == LATER
-    pair = pair_of(layout, family in ("acl", "jwt"), FAMILIES[family].is_local, FAMILIES[family].is_peered)
+    if family == "local":
+        # A restarted Consul server compares its services with a half-replayed log, so a client agent restarts instead.
+        pair = pair_of("clients" if layout == "apart" else layout, False, only_local=True)
+    else:
+        pair = pair_of(layout, family in ("acl", "jwt"), FAMILIES[family].is_local, FAMILIES[family].is_peered)
     search = Search(pair, pytestconfig.getoption("shrinks"))
     findings = search.run(
         Writer(seed, family).sequence(include_later=is_later), family_reads(family, include_later=is_later)

@@ -9,6 +9,7 @@ from typing import Any
 from conformance.differences import tokens
 from conformance.differences.api_gateway_writes import APIGatewayWriter
 from conformance.differences.families import FAMILIES, GATEWAYS, NODES, SERVICES
+from conformance.differences.local_writes import NEVER, LocalWriter
 from conformance.differences.messages import JUST_BEFORE, PEER, SECRETS, SNAPSHOT, Json, Request
 from conformance.differences.shrink import smaller
 from conformance.differences.site_writes import SiteWriter
@@ -18,11 +19,9 @@ LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
 """Fields that `StateWriter` generates but Consul 1.10.11 does not support."""
 NOT_RESTORED = re.compile("serfHealth")
 """Matches the check whose nodes a newly established leader reaps at an unpredictable time."""
-NEVER = "9000h"
-"""A check interval so long that no check runs during a seed."""
 
 
-class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
+class Writer(APIGatewayWriter, LocalWriter, SiteWriter, TransparentWriter):
     """Generates the requests for one seed."""
 
     def sequence(self, *, include_later: bool = True) -> list[Request]:
@@ -30,6 +29,8 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         family = FAMILIES[self.family]
         pairs = [word.split(":") for word in family.writes.split()]
         names = [name for name, weight in pairs for _ in range(int(weight))]
+        if self.family == "local":
+            return self.local_sequence(names, family.length)
         steps = [Request("PUT", "/v1/catalog/register", {"Node": node, "Address": "10.0.0.1"}) for node in NODES]
         if self.family == "envoy" and self.random.random() < 0.7:  # routers, splitters and permissions need it
             defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
@@ -77,7 +78,8 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
     def probe(self, name: str) -> Json:
         """Return a check that targets the agent itself and never runs.
 
-        Each type has its own ID, because Consul keeps running the old check when its type changes.
+        Each type has its own ID, because Consul keeps running the old check when its type changes. The `local` family
+        covers that difference.
         """
         targets = [{"HTTP": "http://<self>:8500/v1/status/leader"}, {"GRPC": "<self>:8502/a"}, {"TCP": "<self>:8500"}]
         check = self.one({"TTL": NEVER}, *({"Interval": NEVER} | target for target in targets))
@@ -119,9 +121,9 @@ class Writer(APIGatewayWriter, SiteWriter, TransparentWriter):
         return step
 
     def local_check(self) -> Request:
-        """Generate a local check request. Each ID has a fixed definition, as Consul keeps a changed check's status."""
+        """Register, change or remove a local check. The `local` family also varies its `Status`."""
         service = self.one("web", "web", "db", "")
-        check = {key: value for key, value in self.probe(f"c{service}").items() if key not in ("Notes", "Timeout")}
+        check = self.probe(f"c{service}")
         name = check.pop("CheckID")
         if self.random.random() < 0.3:
             return Request("PUT", f"/v1/agent/check/deregister/{name}")
