@@ -1,11 +1,14 @@
 """The debug log shows each HTTP request once, with its caller and without secrets, whichever path answers it."""
 
 import asyncio
+from contextlib import closing
 
 import pytest
 
+from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.telemetry.events import DEBUG
 from tests.sim.cluster_support import run_example
+from tests.support.acl_cluster import ROOT, simulate
 
 
 @pytest.mark.gate
@@ -30,3 +33,19 @@ def test_debug_monitor_logs_requests_without_tokens():
             assert node.agent._http.request_log is None
 
     run_example(scenario)
+
+
+@pytest.mark.parametrize(("query", "is_json"), [("logjson", True), ("logjson=false", False)])
+def test_logjson_needs_no_value(query, is_json):
+    async def scenario(site):
+        api = await site.server()
+        reader, writer = await open_stream(site.env.net, api.node.ip, 8500)
+        with closing(writer):
+            target = f"/v1/agent/monitor?loglevel=debug&{query}"
+            writer.write(f"GET {target} HTTP/1.1\r\nHost: agent\r\nX-Consul-Token: {ROOT}\r\n\r\n".encode())
+            await reader.readuntil(b"\r\n\r\n")
+            await api.ok("GET /v1/status/leader")
+            await reader.readuntil(b"\r\n")  # the size of the first chunk
+            assert (await reader.read(1) == b"{") is is_json
+
+    simulate(scenario)
