@@ -457,6 +457,11 @@ EXCEPTIONS = [
     ),
     DocumentedDifference(
         PAGE,
+        "A check's `ServiceTags` in the catalog are a copy from its last write",
+        Case(r"^state: SYNCED:health/state \.ServiceTags( rows)?$", "/check/register", local.was_redefined),
+    ),
+    DocumentedDifference(
+        PAGE,
         "With `EnableTagOverride`, tags that exist only in the catalog are kept",
         Case(LOCAL_TAGS, holds=local.keeps_an_override),
         # Each agent shows an override only after its next full sync.

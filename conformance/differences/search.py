@@ -17,8 +17,11 @@ from conformance.differences.sequences import SavedSequence
 from conformance.differences.shrink import shrink
 
 WATCH_S = 0.25
-REPEATS_S = (0.3, 2.0)
-"""Catch-up times for reruns. A difference counts only if it reappears with each of them."""
+REPEATS_S = (0.3, 3.5)
+"""Catch-up times for reruns. A difference counts only if it reappears with each of them.
+
+The second is longer than the 3 s for which a Consul agent that has just joined may delay the sync of a reload.
+"""
 REAPED_CHECK = "serfHealth"
 """The check that makes a leader delete a node that has no agent.
 
