@@ -111,6 +111,8 @@ class LocalState:
         self._on_change = changed
         self._discard_output = discard_output
         self._tokens = tokens or OwnTokens()
+        self.on_services_synced: Callable[[], None] = lambda: None
+        """Called when the catalog has confirmed services, by a write or a comparison."""
         self._watchers: list[Callable[[str], None]] = []
 
     # --- reading ----------------------------------------------------------------------------------------------
@@ -153,14 +155,17 @@ class LocalState:
 
     # --- changing ---------------------------------------------------------------------------------------------
 
-    def add_service(self, service: NodeService, token: str = "", *, from_config: bool = False) -> None:
-        """Add or replace a service."""
+    def add_service(
+        self, service: NodeService, token: str = "", *, from_config: bool = False, has_new_tags: bool = False
+    ) -> None:
+        """Add or replace a service. `has_new_tags` says that an unknown one cannot have been overridden yet."""
         old_entry = self.services.get(service.id)
         tags = tuple(service.tags or ())
-        # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
-        has_new_tags = self._has_compared_catalog and (
-            old_entry is None or old_entry.deleted or old_entry.defined_tags != tags
-        )
+        if old_entry is None:
+            # A service that is present at startup existed before the restart, so the catalog's tags may be newer.
+            has_new_tags = has_new_tags or self._has_compared_catalog
+        else:
+            has_new_tags = old_entry.deleted or old_entry.has_new_tags or old_entry.defined_tags != tags
         entry = self.services[service.id] = ServiceEntry(
             service, token, from_config=from_config, defined_tags=tags, has_new_tags=has_new_tags
         )
@@ -168,6 +173,11 @@ class LocalState:
         if old_entry is not None and not service.enable_tag_override:
             entry.in_sync = _is_in_catalog(old_entry, entry) and old_entry.service == service
         self._notify(service.id)
+
+    def prefer_local_tags(self) -> None:
+        """Let the local tags overwrite the catalog's, which a restore has made older."""
+        for entry in self.services.values():
+            entry.has_new_tags = True
 
     def set_proxy(self, identity: str, proxy: ConnectProxyConfig) -> None:
         """Replace the proxy settings of a live service. Watchers are notified even if nothing changed."""
@@ -276,7 +286,7 @@ class LocalState:
         return services, {key: replace(entry) for key, entry in self.checks.items() if not entry.deleted}
 
     def carry_over(self, services: Mapping[str, ServiceEntry], checks: Mapping[str, CheckEntry]) -> None:
-        """Restore check statuses after a reload, and mark unchanged entries as in sync if they were before."""
+        """Restore the entries' bookkeeping after a reload. Unchanged entries are in sync if they were before."""
         for identity, old_service in services.items():
             entry = self.services.get(identity)
             if entry is not None and not entry.deleted:
@@ -287,9 +297,8 @@ class LocalState:
             check = self.checks.get(identity)
             if check is None or check.deleted:
                 continue
-            output = "" if self._discard_output else old_check.check.output
-            check.check = replace(check.check, status=old_check.check.status, output=output)
-            check.critical_since = old_check.critical_since
+            if check.check.status == old_check.check.status:
+                check.critical_since = old_check.critical_since
             check.has_result = old_check.has_result
             # The timer of a deferred output is gone, so that output must be sent now.
             was_in_sync = old_check.in_sync and not old_check.deferred and check.token == old_check.token
@@ -344,6 +353,7 @@ class LocalState:
         )
         self._compare_services({service.id: service for service in services})
         self._compare_checks({check.check_id: check for check in checks})
+        self.on_services_synced()
 
     def _compare_services(self, remote: dict[str, NodeService]) -> None:
         for identity, entry in self.services.items():
@@ -486,9 +496,8 @@ class LocalState:
             if entry is not None and entry.service is request.service:
                 entry.in_sync = True
                 entry.has_new_tags = False
-        sent_checks = {check.check_id: check for check in (request.checks or ())}
-        if request.check is not None:
-            sent_checks[request.check.check_id] = request.check
+                self.on_services_synced()
+        sent_checks = _checks_by_id(request)
         for identity in write.checks:
             check_entry = self.checks.get(identity)
             if check_entry is not None and check_entry.check is sent_checks.get(identity):
@@ -501,15 +510,30 @@ class LocalState:
                 )
 
     def accept_denial(self, write: SyncRequest) -> None:
-        """Record that ACLs denied `write`, so that it is not retried until the next full sync."""
+        """Record that ACLs denied `write`, so that it is not retried until the next full sync.
+
+        A service may be registered with a new token while the write with its old one is in flight. That denial says
+        nothing about the new entry, so an entry that has changed in the meantime stays out of sync.
+        """
         if write.node:
             self.node_in_sync = True
-        for identity in write.services:
-            if (entry := self.services.get(identity)) is not None:
-                entry.in_sync = entry.refused = True
-        for identity in write.checks:
-            if (check_entry := self.checks.get(identity)) is not None:
-                check_entry.in_sync = check_entry.refused = True
+        for entry in self._unchanged_entries(write):
+            entry.in_sync = entry.refused = True
+
+    def _unchanged_entries(self, write: SyncRequest) -> list[ServiceEntry | CheckEntry]:
+        services = [self.services[identity] for identity in write.services if identity in self.services]
+        checks = [self.checks[identity] for identity in write.checks if identity in self.checks]
+        if isinstance(write.request, RegisterRequest):
+            sent_checks = _checks_by_id(write.request)
+            services = [entry for entry in services if entry.service is write.request.service]
+            checks = [entry for entry in checks if entry.check is sent_checks[entry.check.check_id]]
+        entries: list[ServiceEntry | CheckEntry] = [*services, *checks]
+        return [entry for entry in entries if entry.deleted == write.is_deregistration]
+
+
+def _checks_by_id(request: RegisterRequest) -> dict[str, HealthCheck]:
+    checks = (*(request.checks or ()), request.check)
+    return {check.check_id: check for check in checks if check is not None}
 
 
 def _is_in_catalog(old_entry: ServiceEntry | CheckEntry, entry: ServiceEntry | CheckEntry) -> bool:

@@ -34,6 +34,7 @@ CORRUPT_SUFFIX = ".corrupt"
 LOCAL, REMOTE = "local", "remote"
 """The sources of a definition: local (the agent or its configuration) or remote (the HTTP API)."""
 LOCK_FILE = "agent.lock"
+SYNCED_TAGS_FILE = "synced-tags.json"
 STATUSES_FILE = "check-statuses.json"
 """The file of saved statuses.
 
@@ -144,6 +145,10 @@ class TTLState(Record):
     status: str
     output: str
     expires: int
+    reported: int | None = None
+    """When the update arrived. Consul and releases up to 0.8.0 save neither this nor `service_id`."""
+    service_id: str | None = None
+    is_from_earlier_boot: bool = False
 
 
 class _PendingWrite(Record):
@@ -236,8 +241,16 @@ class Persistence:
 
     def remove_check(self, identity: str) -> None:
         """Queue the removal of a check's file and its TTL state."""
-        self._ttl_states.pop(identity, None)
+        self.remove_check_definition(identity)
+        self.remove_state(identity)
+
+    def remove_check_definition(self, identity: str) -> None:
+        """Queue the removal of a check's file, but keep its TTL state."""
         self._queue_removal("checks", identity)
+
+    def remove_state(self, identity: str) -> None:
+        """Queue the removal of a check's TTL state, if it has one."""
+        self._ttl_states.pop(identity, None)
         self._queue_removal("checks/state", identity)
 
     def save_state(self, state: TTLState) -> None:
@@ -246,18 +259,28 @@ class Persistence:
             return
         self._ttl_states[state.check_id] = state
         body = {"CheckID": state.check_id, "Status": state.status, "Output": state.output, "Expires": state.expires}
-        body["Boot"] = self._boot_id
+        body["Reported"] = state.reported
+        body["ServiceID"] = state.service_id
+        body["Boot"] = None if state.is_from_earlier_boot else self._boot_id
         # No fsync: this runs for every TTL update, and one that is lost in a power failure is repeated within the TTL.
         self._write("checks/state", state.check_id, body, sync=False)
 
-    def load_state(self, check_id: str, now_unix: int, *, outlasts_reboot: bool = False) -> TTLState | None:
-        """Return a TTL check's last update, or None if it is missing, unreadable, expired or ended by a reboot."""
+    def load_state(self, check_id: str, now_unix: int) -> TTLState | None:
+        """Return a TTL check's last update, or None if it is missing, unreadable or expired."""
         path = self._path("checks/state", check_id)
         if not self._data_dir or not self._exists(path):
             return None
         try:
             body = self._read_object(path)
-            state = TTLState(str(body["CheckID"]), str(body["Status"]), str(body["Output"]), int(body["Expires"]))
+            state = TTLState(
+                str(body["CheckID"]),
+                str(body["Status"]),
+                str(body["Output"]),
+                int(body["Expires"]),
+                reported=None if body.get("Reported") is None else int(body["Reported"]),
+                service_id=body.get("ServiceID"),
+                is_from_earlier_boot=not self._is_from_this_boot(body),
+            )
             self._require_writable(path)
         except OSError as error:
             self._log.error("Ignoring unreadable check state", path=path, error=str(error))
@@ -265,9 +288,10 @@ class Persistence:
         except (ValueError, KeyError, TypeError, RecursionError) as error:
             self._quarantine_file(path, error)
             return None
-        if now_unix >= state.expires or not (outlasts_reboot or self._is_from_this_boot(body)):
-            self._queue_removal("checks/state", check_id)
+        if now_unix >= state.expires:
+            self.remove_state(check_id)
             return None
+        self._ttl_states[check_id] = state
         return state
 
     async def save_statuses(self, now_ns: int, statuses: Mapping[str, str]) -> None:
@@ -298,6 +322,27 @@ class Persistence:
         except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
             self._log.warn("Ignoring unreadable saved check statuses", path=path, error=str(error))
         return 0, {}
+
+    async def save_synced_tags(self, tags: Mapping[str, tuple[str, ...]]) -> None:
+        """Save the tags of `synced_tags`, by service ID. After a failure, which is only logged, there is no file."""
+        if not self._data_dir:
+            return
+        path = f"{self._data_dir}/{SYNCED_TAGS_FILE}"
+        data = json.dumps(tags).encode()
+        try:
+            await self._worker(lambda: _write_status(self._files, path, data))
+        except OSError as error:
+            self._log.warn("Cannot save the services' tags to disk", path=path, error=str(error))
+
+    def load_synced_tags(self) -> dict[str, tuple[str, ...]] | None:
+        """Load the tags written by `save_synced_tags`, or return None if the file is missing or unreadable."""
+        path = f"{self._data_dir}/{SYNCED_TAGS_FILE}"
+        try:
+            if self._data_dir and self._files.exists(path):
+                return {identity: tuple(tags) for identity, tags in self._read_object(path).items()}
+        except (OSError, ValueError, TypeError, RecursionError) as error:
+            self._log.warn("Ignoring the unreadable saved tags of services", path=path, error=str(error))
+        return None
 
     def _is_from_this_boot(self, body: Mapping[str, object]) -> bool:
         """Return whether a status was saved since the machine's boot. Consul and 0.7.0 do not record that."""

@@ -62,6 +62,7 @@ from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.swim.config import RESTART_GRACE_S
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:
@@ -173,6 +174,7 @@ class Agent:
         sources = FindingSources(
             certificates=self._certificates,
             tokens=self._own_tokens,
+            local_state=self.state,
             sync=self._sync,
             overload=self._metrics.overload,
             http=lambda: self._http,
@@ -197,7 +199,7 @@ class Agent:
         tokens = self._own_tokens
         self.state = factories.make_local_state(options, self.node_id, tokens, changed=lambda: self._sync.changed())
         self._events = Events(options.node_name, self.state.live_services)
-        self._sync = factories.make_anti_entropy(env, self.state, node, tokens, log)
+        self._sync = factories.make_anti_entropy(env, self.state, node, tokens, self._observed_status, log)
         self._remote_exec = functools.cache(lambda: factories.make_remote_exec(options, env, node, tokens, log))
         start_remote_exec = None if options.disable_remote_exec else self._start_remote_exec
         self._user_events = UserEventHandler(self._events, start_remote_exec, log)
@@ -287,13 +289,15 @@ class Agent:
         """
         options = self.options
         self._log.info(options.presented.summary)
-        self._registry.excused_s = self._restart.excused_s
-        self._registry.is_restarting = self._registry.excused_s > 0
+        if (excused_s := self._restart.excused_s) > 0:
+            self._registry.begin_restart(excused_s)
         with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.saved_statuses.load()
             load(self._registry, Definitions(options.services, options.checks))
         self._tasks.start(self._registry.saved_statuses.run(), "statuses of checks")
+        self._registry.synced_tags.load()
+        self._tasks.start(self._registry.synced_tags.run(), "synced tags")
         await self._recover_quorum()
         if options.auto_encrypt.tls:
             await self._run_auto_encrypt()
@@ -311,8 +315,7 @@ class Agent:
         self._start_background_tasks(options)
         await self._restart.wait_until_rejoined(self._tasks)
         await self._open_ports(options)
-        self._registry.excused_s = 0.0
-        self._registry.is_restarting = False
+        self._registry.end_restart(RESTART_GRACE_S)
         self._watches.replace_watches(watches)
         self._tasks.start(self._reloader.run(), "reload")
         if self._config_check is not None:
@@ -465,7 +468,7 @@ class Agent:
 
     async def prepare_restart(self) -> None:
         """Finish with this machine's applications before `stop`, and tell the cluster that the agent will be back."""
-        self._registry.is_restarting = True
+        self._registry.begin_restart()
         await self._restart.begin(self._registry.saved_statuses)
 
     async def stop(self, *, silently: bool = False) -> None:
@@ -628,6 +631,9 @@ class Agent:
             self._sync.on_server_joined()
             self._cache.on_server_joined()
             self._connectivity_changed.notify()
+
+    def _observed_status(self, check_id: str) -> str | None:
+        return self._registry.observed_status(check_id)
 
     def _on_restored(self) -> None:
         self._sync.on_restored()
