@@ -55,6 +55,7 @@ from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
 from pyconsul_agent.ops.monitoring.findings.driver import Findings, FindingSources
 from pyconsul_agent.record import replace
@@ -62,7 +63,6 @@ from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest
-from pyconsul_agent.swim.config import RESTART_GRACE_S
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 if TYPE_CHECKING:

@@ -10,7 +10,8 @@ import asyncio
 import math
 import random
 import ssl
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Protocol, cast
 
@@ -29,6 +30,8 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.resolver import resolve_port
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
+from pyconsul_agent.errors import UnknownToken
+from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
@@ -40,6 +43,7 @@ FIRST_RUN_FRACTION = 0.5
 """The fraction of the interval over which first runs are spread, so that each has a result after one interval."""
 HELD_UPDATES_S = 1.0
 """The time to read the TTL updates that a planned restart has held."""
+HELD_POLL_S = 0.1
 ALIAS_REFRESH_S = 60.0
 
 
@@ -203,6 +207,8 @@ class TTLTimer:
         self._report = report
         self._output_limit = output_bytes_max
         self._last_output = last_output
+        self._held_count = 0
+        """The updates since the last accepted one that have waited for their token, and got no verdict on it."""
         self._update_event = asyncio.Event()
 
     @property
@@ -224,10 +230,25 @@ class TTLTimer:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
         output = truncate_output(output, self._output_limit)
         self._last_output = output
+        self._held_count = 0
         self._started_at = self._now()
         self._update_event.set()
         self._report(self._check.check_id, status, output)
         return output
+
+    @contextmanager
+    def holding_update(self) -> Iterator[None]:
+        """Postpone the expiry, by up to a restart's grace, while an update waits for its token.
+
+        If its sender gives up first, that is not the application's fault either, so the grace lasts for its next one.
+        """
+        self._held_count += 1
+        try:
+            yield
+        except UnknownToken:
+            self._held_count = max(0, self._held_count - 1)
+            raise
+        self._held_count = max(0, self._held_count - 1)
 
     def add_grace(self, grace_s: float) -> None:
         """Add up to `grace_s` when a planned restart ends. No more than one whole TTL remains."""
@@ -247,6 +268,9 @@ class TTLTimer:
                     continue
                 if self._is_excused():
                     await self._update_event.wait()
+                    continue
+                if self._held_count and self.age_s < self.ttl_s + RESTART_GRACE_S:
+                    await sleep(HELD_POLL_S)
                     continue
                 text = "TTL expired"
                 if self._last_output:

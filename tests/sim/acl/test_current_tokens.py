@@ -1,11 +1,13 @@
 """Servers judge tokens by current data: during the replay of their log, and right after a token's creation."""
 
 import asyncio
+from contextlib import suppress
 from unittest.mock import patch
 
 import pytest
 
 from pyconsul_agent.server.catch_up import CatchUp
+from pyconsul_agent.sim.http_client import NoAnswer
 from tests.support.acl_cluster import API, ROOT, rule, simulate
 from tests.support.slow_replay import ENTRY_COUNT, slow_replay
 
@@ -73,6 +75,37 @@ def test_replaying_leader_makes_its_applications_and_its_clients_wait():
         with slow_replay():
             await restart(site, server)
             assert await asyncio.gather(statuses(server, expected), statuses(client, expected)) == [expected] * 2
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("role", "timeout_s"), [("server", 60), ("server", 1), ("client", 60)])
+def test_ttl_check_outlasts_the_wait_for_its_token_only_if_it_gets_updates(role, timeout_s):
+    async def scenario(site):
+        server = await site.server()
+        api = server if role == "server" else await site.client(server, acl={"token_ttl": "1s"})
+        await outdate_snapshot(server, server)
+        for name in ("alive", "dead"):
+            await api.ok("PUT /v1/agent/check/register", {"Name": name, "TTL": "4s"})
+            await api.ok(f"PUT /v1/agent/check/pass/{name}")
+        with slow_replay(8):
+            await restart(site, server, is_planned=True)
+            while not server.node.raft.has_caught_up:
+                await asyncio.sleep(1)
+                with suppress(NoAnswer):
+                    await api.ask("PUT /v1/agent/check/pass/alive", timeout_s=timeout_s)
+        assert [line.split()[-1] for line in site.log if "now critical" in line] == ["check=dead"]
+
+    simulate(scenario)
+
+
+def test_updates_with_an_unknown_token_do_not_extend_a_ttl():
+    async def scenario(site):
+        client = await site.client(await site.server())
+        await client.ok("PUT /v1/agent/check/register", {"Name": "job", "TTL": "2s", "Status": "passing"})
+        assert (await client.ask("PUT /v1/agent/check/pass/job", token=UNKNOWN)).status == 403
+        await asyncio.sleep(2)
+        assert (await client.ok("GET /v1/agent/checks"))["job"]["Status"] == "critical"
 
     simulate(scenario)
 

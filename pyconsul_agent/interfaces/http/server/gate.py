@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import nullcontext
 
 from pyconsul_agent.acl.access import Access, enforce, is_allowed
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -35,13 +36,14 @@ class ACLGate:
         self._datacenter = datacenter
         self._on_denied = on_denied
 
-    async def identify(self, request: Request) -> ResolvedToken:
+    async def identify(self, request: Request, route: Route | None = None) -> ResolvedToken:
         """Resolve the request's token. Raises TokenNotFound or RPCError."""
         secret = self._secret(request)
         caller = self._tokens.resolve_nowait(secret)
         if caller is None:
-            caller = await self._tokens.resolve(secret)
-            end_short_wait()
+            with route.during_lookup(request) if route and route.during_lookup else nullcontext():
+                caller = await self._tokens.resolve(secret)
+                end_short_wait()
         return caller
 
     def _secret(self, request: Request) -> str:

@@ -287,7 +287,7 @@ class Pipeline:
                 if self._acl_gate is None:
                     set_frozen_fields(request, caller=UNRESTRICTED)
                 else:
-                    set_frozen_fields(request, caller=await self._acl_gate.identify(request))
+                    set_frozen_fields(request, caller=await self._acl_gate.identify(request, target.route))
                     enforce(target.route.access, request.rights, request)
             if self._acl_gate is not None and request.body and _needs_admission(target.route, request):
                 await self._acl_gate.admit_large(target.route.access, request)

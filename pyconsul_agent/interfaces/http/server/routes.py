@@ -7,6 +7,7 @@ slash is redirected. Methods are listed in the order in which `Allow` names them
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Hashable, Sequence
+from contextlib import AbstractContextManager
 from typing import Protocol
 
 from pyconsul_agent.acl.access import Access
@@ -44,6 +45,8 @@ class Route(Record):
     """False if the body is a value that is passed on unchanged."""
     any_method: Handler | None = None
     """Handles requests with any method, and rejects them itself. `methods` is then only documentation."""
+    during_lookup: Callable[[Request], AbstractContextManager[None]] | None = None
+    """Returns a context for the time in which a request waits for its token."""
 
     def handler(self, method: str) -> Handler | None:
         """Return the handler for `method`, or None."""
