@@ -31,6 +31,8 @@ class ServerDirectory:
         self._last_addresses: dict[str, tuple[str, int]] = {}
         """The address and port at which each server in this datacenter was last seen alive, by raft ID."""
         self._pre_vote_capable: set[str] = set()
+        self.failed_server_responds: dict[ServerAddress, bool] = {}
+        """Whether each of the `failed_remote_servers` responds on its server port. See `wan_probes`."""
 
     # --- feeding ----------------------------------------------------------------------------------------------
 
@@ -127,12 +129,20 @@ class ServerDirectory:
         return [self._datacenter, *remote_names]
 
     def routes(self, datacenter: str) -> list[ServerAddress]:
-        """Return the other live servers in the datacenter, in the order to try them."""
+        """Return the datacenter's other servers in the order to try them: live ones, then failed ones that respond."""
         own_identity = (self._own_name, self._datacenter)
+        servers = [info for info in self._wan.get(datacenter, ()) if (info.short_name, datacenter) != own_identity]
+        live_servers = [_server_address(info) for info in servers if info.status in ALIVE_STATUSES]
+        failed_servers = [_server_address(info) for info in servers if info.status not in ALIVE_STATUSES]
+        return live_servers + [server for server in failed_servers if self.failed_server_responds.get(server)]
+
+    def failed_remote_servers(self) -> list[ServerAddress]:
+        """Return the servers of other datacenters that gossip has failed."""
         return [
             _server_address(info)
-            for info in self._wan.get(datacenter, ())
-            if info.status in ALIVE_STATUSES and (info.short_name, datacenter) != own_identity
+            for servers in self._wan.values()
+            for info in servers
+            if info.datacenter != self._datacenter and info.status not in ALIVE_STATUSES
         ]
 
     def failed(self, server: ServerAddress) -> None:

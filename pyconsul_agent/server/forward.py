@@ -38,7 +38,7 @@ class ServerLookup(Protocol):
         """Return the servers in another datacenter that have not left."""
 
     def routes(self, datacenter: str) -> Sequence[ServerAddress]:
-        """Return the live servers in the datacenter, in the order to try them."""
+        """Return the servers that can be called in the datacenter, in the order to try them."""
 
     def failed(self, server: ServerAddress) -> None:
         """Record that a call to the server failed, so that the next call goes to another one."""

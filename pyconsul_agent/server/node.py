@@ -58,6 +58,7 @@ from pyconsul_agent.server.restore_record import RestoreRecord
 from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
 from pyconsul_agent.server.snapshots import Snapshots
 from pyconsul_agent.server.streaming import Streaming
+from pyconsul_agent.server.wan_probes import WANProbes
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.operator import Headroom
 from pyconsul_agent.structs.requests import TransferLeaderRequest
@@ -140,6 +141,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         )
         core.raft.on_leader_change(self._on_leader_changed)
         core.raft.on_leadership(methods.blocking.on_leadership)
+        self._wan_probes = WANProbes(core.directory, core.pool, core.log)
         self._pool_watcher = self._make_pool_watcher(core, listeners)
         self._streaming, self._rpc = self._make_port_servers(core)
         self._drain = Drain(core.raft, core.write_gate, self._leader_wait, self._rpc, log)
@@ -256,6 +258,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             wan=core.wan,
             on_server_moved=self._on_server_moved,
             met=self._search.member_event,
+            on_wan_changed=self._wan_probes.update,
         )
 
     def _note_resources(self, headroom: Headroom | None, disk_free_bytes: int | None) -> None:
@@ -432,6 +435,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         if self._access_control.close is not None:
             await self._access_control.close()
         await self._pool_watcher.stop()
+        await self._wan_probes.close()
         await self._search.stop()
         await self._rpc.close()
         await self._streaming.close()

@@ -36,6 +36,7 @@ class PoolWatcher:
         wan: GossipPool | None,
         on_server_moved: Callable[[ServerInfo], None],
         met: Callable[[MemberEvent], None],
+        on_wan_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._directory = directory
         self._bootstrapper = bootstrapper
@@ -45,6 +46,7 @@ class PoolWatcher:
         self._wan = wan
         self._on_server_moved = on_server_moved
         self._member_event_callback = met
+        self._on_wan_changed = on_wan_changed
         self._tasks = TaskOwner(log)
 
     def start(self, lan: GossipPool) -> None:
@@ -135,6 +137,7 @@ class PoolWatcher:
         info = self._directory.handle_wan_event(event.kind, event.member)
         if info is None:
             return
+        self._on_wan_changed()
         fields = {"pool": "wan", "name": info.name, "address": rpc_address(info), "datacenter": info.datacenter}
         if event.kind is MemberEventKind.JOIN:
             self._log.event("server_added", **fields)
