@@ -82,7 +82,12 @@ class _RegistrationBase:
         self._is_handed_over = self._workers is not None and self._workers.has_successor and not self._is_withdrawn
 
     def withdraw(self, caller: BlockingCaller, timeout_s: float) -> None:
-        """Stop renewing and deregister before the block exits. `WebService` calls this from a signal handler."""
+        """Stop renewing and deregister before the block exits, unless the server is only reloading.
+
+        `WebService` calls this from a signal handler.
+        """
+        if self._workers is not None and self._workers.is_successor_starting():
+            return
         self._is_withdrawn = True
         run_blocking(self._deregister(caller, timeout_s))
 

@@ -1,14 +1,16 @@
 """Tracks the worker processes on a host that share a registration, so that only the last one deregisters.
 
 Each worker holds a shared lock on a file, which the kernel releases no matter how the process exits. The file also
-stores the workers' health status.
+stores the workers' health status, and the time at which the last gunicorn worker joined.
 """
 
 from __future__ import annotations
 
 import glob
 import hashlib
+import math
 import os
+import struct
 import sys
 import tempfile
 from collections.abc import Iterator
@@ -16,6 +18,7 @@ from contextlib import contextmanager, suppress
 
 from pyconsul_agent.api.blocks import walk_stack
 from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.gunicorn_master import find_master, uptime_s
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
 
@@ -31,6 +34,8 @@ POLLS_MAX = 500
 """The maximum number of attempts to lock the file. An exiting worker keeps it locked for the length of one request."""
 SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.")
 """Modules whose presence on the stack shows that this process is a worker that is replaced when it exits."""
+_JOIN_TIME = struct.Struct("<d")
+"""The uptime at which the last worker joined. In the lock file, it follows the status record."""
 
 
 class Workers:
@@ -51,11 +56,36 @@ class Workers:
         modules = (str(frame.f_globals.get("__name__")) for frame in walk_stack(sys._getframe()))
         self.is_supervised = any(name.startswith(SUPERVISORS) for name in modules)
         """Whether gunicorn or uvicorn runs this process as a worker."""
+        self._master = find_master()
 
     @property
     def has_successor(self) -> bool:
         """Whether a server will start another worker if this one exits without a stop signal."""
+        if self._master is not None and self._master.has_closed_ports():
+            return False
         return self.is_supervised and os.getppid() == self._parent_pid
+
+    def is_successor_starting(self) -> bool:
+        """Return whether gunicorn has forked new workers, none of which has joined the group yet.
+
+        At a reload, the master forks the new workers and stops the old ones at once. The new ones join only when they
+        have imported the application, so the last old one would find the group empty, and deregister. As soon as one
+        new worker has joined, its lock prevents that, and a later stop signal is a real stop.
+        """
+        if self._master is None or not self.has_successor:
+            return False
+        return self._master.has_forked_since(self._last_join_time())
+
+    def _record_join_time(self) -> None:
+        if self._master is not None:
+            self.write(_JOIN_TIME.pack(uptime_s()), RECORD_BYTES_MAX)
+
+    def _last_join_time(self) -> float:
+        """Return the uptime at which the last worker joined, or infinity if that is unknown."""
+        data = self.read(RECORD_BYTES_MAX)
+        if len(data) != _JOIN_TIME.size:
+            return math.inf
+        return float(_JOIN_TIME.unpack(data)[0])
 
     @property
     def tables_prefix(self) -> str:
@@ -76,6 +106,7 @@ class Workers:
                 self._held = self._open_locked(fcntl.LOCK_SH)
                 if self._held is not None:
                     self._file = os.fstat(self._held)
+                    self._record_join_time()
                     return True
                 await caller.pause(POLL_INTERVAL_S)
             raise TimeoutError(f"{self._path} is still locked by another process")
@@ -98,21 +129,21 @@ class Workers:
             finally:
                 _release_lock_file(exclusive_fd)
 
-    def read(self) -> bytes:
-        """Read the shared status record. Returns empty bytes if this process has not joined the group."""
+    def read(self, offset: int = 0) -> bytes:
+        """Read a record, by default the status. Returns empty bytes if this process has not joined the group."""
         try:
             descriptor = self._checked_descriptor()
-            return b"" if descriptor is None else os.pread(descriptor, RECORD_BYTES_MAX, 0)
+            return b"" if descriptor is None else os.pread(descriptor, RECORD_BYTES_MAX, offset)
         except OSError as error:
             LOG.warning("%s cannot read the status of other workers: %s", self._service_id, error)
             return b""
 
-    def write(self, data: bytes) -> None:
-        """Write the shared status record to the lock file."""
+    def write(self, data: bytes, offset: int = 0) -> None:
+        """Write a record, by default the status, to the lock file."""
         try:
             descriptor = self._checked_descriptor()
             if descriptor is not None:
-                os.pwrite(descriptor, data, 0)
+                os.pwrite(descriptor, data, offset)
         except OSError as error:
             LOG.warning(
                 "%s cannot share its status with other workers, and they may undo it: %s", self._service_id, error

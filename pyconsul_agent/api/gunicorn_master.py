@@ -1,0 +1,75 @@
+"""Finds out from Linux's /proc whether a worker's gunicorn master is reloading or stopping.
+
+A worker gets the same SIGTERM in both cases. Before it sends the signal, a master that reloads forks the new workers,
+and a master that stops closes its ports.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import time
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+
+from pyconsul_agent.api.blocks import walk_stack
+
+PROC = Path("/proc")
+PARENT_FIELD = 1
+START_TIME_FIELD = 19
+"""Positions in /proc/PID/stat, counted from the field after the program's name."""
+
+
+class GunicornMaster:
+    """The parent of this worker."""
+
+    def __init__(self, listener_descriptors: Iterable[int]) -> None:
+        self._pid = os.getppid()
+        self._directory = PROC / str(self._pid)
+        self._listener_names = {str(descriptor) for descriptor in listener_descriptors if descriptor >= 0}
+
+    def has_closed_ports(self) -> bool:
+        """Return whether the master is known to have closed its ports. That is hidden if it runs as another user."""
+        try:
+            open_names = os.listdir(self._directory / "fd")
+        except OSError:
+            return False
+        return bool(self._listener_names) and self._listener_names.isdisjoint(open_names)
+
+    def has_forked_since(self, since_uptime_s: float) -> bool:
+        """Return whether the master has a worker that was forked after the given `uptime_s()`."""
+        for process in PROC.glob("[0-9]*"):
+            with suppress(OSError):  # the process has exited, or is hidden
+                _, _, status = (process / "stat").read_bytes().rpartition(b")")
+                fields = status.split()
+                if not fields or int(fields[PARENT_FIELD]) != self._pid:
+                    continue
+                started_at = int(fields[START_TIME_FIELD]) / os.sysconf("SC_CLK_TCK")
+                if started_at > since_uptime_s and self._is_worker(process):
+                    return True
+        return False
+
+    def _is_worker(self, child: Path) -> bool:
+        """Return whether a child runs gunicorn. In a container, the master also adopts other programs' orphans."""
+        # With setproctitle, a worker has the master's title until it sets its own.
+        known_titles = [(process / "cmdline").read_bytes() for process in (self._directory, PROC / "self")]
+        return (child / "cmdline").read_bytes() in known_titles
+
+
+def find_master() -> GunicornMaster | None:
+    """Return the master, or None unless this process is a gunicorn worker on Linux."""
+    if sys.platform != "linux":
+        return None
+    for frame in walk_stack(sys._getframe()):
+        if frame.f_globals.get("__name__") == "gunicorn.arbiter" and frame.f_code.co_name == "spawn_worker":
+            listeners = getattr(frame.f_locals.get("self"), "LISTENERS", ())
+            return GunicornMaster(listener.fileno() for listener in listeners)
+    return None
+
+
+def uptime_s() -> float:
+    """Return the time on the clock that /proc uses for the start of a process."""
+    if sys.platform != "linux":
+        raise OSError("only Linux has this clock")
+    return time.clock_gettime(time.CLOCK_BOOTTIME)

@@ -1,0 +1,84 @@
+"""A real gunicorn without --preload: a reload keeps the registration, and a stop removes it."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.processes import ROOT
+from tests.support.waiting import wait_for
+
+pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", reason="reloads are detected in /proc")]
+
+APPLICATION = """
+import atexit, os, pathlib, time
+from pyconsul_agent import WebService
+
+atexit.register(pathlib.Path(f"{os.getpid()}.exited").touch)
+pathlib.Path(f"{os.getpid()}.importing").touch()
+while os.path.exists("hold"):
+    time.sleep(0.02)
+service = WebService("shop", id="shop", ttl="10m")
+application = service.wsgi(lambda environ, start_response: [])
+service.sync_consul.pick("stock")
+pathlib.Path(f"{os.getpid()}.ready").touch()
+"""
+
+
+def wait_for_workers(directory, state, count):
+    wait_for(lambda: len(list(directory.glob(f"*.{state}"))) == count, f"{count} workers: {state}")
+
+
+@pytest.fixture
+def master(consul, consul_env, tmp_path):
+    consul.service("stock", port=80)
+    (tmp_path / "shop.py").write_text(APPLICATION)
+    environ = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
+    command = [sys.executable, "-m", "gunicorn", "--workers=2", "--bind=127.0.0.1:0", "shop"]
+    with subprocess.Popen(command, cwd=tmp_path, env=environ, start_new_session=True) as process:
+        try:
+            wait_for_workers(tmp_path, "ready", 2)
+            yield process
+        finally:
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+def begin_reload(master, directory):
+    """Reload, and return when the old workers are gone. The new ones wait until the file `hold` is removed."""
+    (directory / "hold").touch()
+    master.send_signal(signal.SIGHUP)
+    wait_for_workers(directory, "exited", 2)
+    wait_for_workers(directory, "importing", 4)
+
+
+@pytest.mark.parametrize("kill", [os.kill, os.killpg], ids=["the master", "all processes, as systemd does"])
+def test_reload_keeps_maintenance_and_a_stop_right_after_it_deregisters(consul, master, tmp_path, kill):
+    assert consul.send("PUT", "/v1/agent/service/maintenance/shop?enable=true").status == 200
+    begin_reload(master, tmp_path)
+    assert "shop" in consul.client.agent.services()
+    (tmp_path / "hold").unlink()
+    wait_for_workers(tmp_path, "ready", 4)
+    assert "_service_maintenance:shop" in consul.client.agent.checks()
+
+    kill(master.pid, signal.SIGTERM)
+    wait_for_workers(tmp_path, "exited", 4)
+    assert "shop" not in consul.client.agent.services()
+
+
+def test_reload_during_an_outage_keeps_the_saved_instances(consul, master, tmp_path):
+    wait_for(lambda: list(tmp_path.glob("*.instances-*")), "the instances are saved")
+    consul.kill()
+    begin_reload(master, tmp_path)
+    (tmp_path / "hold").unlink()
+    wait_for_workers(tmp_path, "ready", 4)
+
+
+def test_stop_during_a_reload_deregisters(consul, master, tmp_path):
+    begin_reload(master, tmp_path)
+    master.terminate()
+    (tmp_path / "hold").unlink()
+    wait_for_workers(tmp_path, "exited", 4)
+    assert "shop" not in consul.client.agent.services()
