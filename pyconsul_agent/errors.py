@@ -36,6 +36,7 @@
         ├── DialError
         │   └── DialRefused     nothing is listening (evidence that the peer is down)
         ├── ConnectionLost
+        ├── ProviderDown        an outside HTTP server gave no response, or a 5xx
         └── NetTimeout
 """
 
@@ -431,6 +432,10 @@ class DialRefused(DialError):
 
 class ConnectionLost(NetError):
     """The peer closed or reset the connection during an operation."""
+
+
+class ProviderDown(NetError):
+    """An identity provider or Vault cannot be reached, gave no complete response, or responded with a 5xx status."""
 
 
 class NetTimeout(NetError):

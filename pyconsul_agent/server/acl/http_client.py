@@ -12,5 +12,5 @@ class HTTPClient(Protocol):
         """Return the body of a successful response. With `body`, the request is a JSON POST.
 
         `ca_cert` is the only trusted CA, in PEM. If it is empty, the system's CAs are trusted. Raises NetError, whose
-        text contains no secret.
+        text contains no secret. An outage of the server raises its subclass ProviderDown.
         """

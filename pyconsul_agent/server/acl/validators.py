@@ -10,8 +10,9 @@ from pyconsul_agent.acl.logins import jws, jwt, kubernetes
 from pyconsul_agent.acl.logins.identity import Identity
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import NetError, RPCError
+from pyconsul_agent.errors import NetError, ProviderDown, RPCError
 from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields
@@ -25,6 +26,12 @@ FETCH_GAP_S = 1.0
 """The minimum time between key fetches. A token signed with an unknown key waits for the next fetch."""
 KEYS_AGE_MAX_S = 600.0
 """The age at which keys are fetched again, so that a key withdrawn by its provider does not stay valid."""
+OUTAGE_KEYS_AGE_MAX_S = 24 * 3600.0
+"""How long after the last successful fetch the keys stay in use while their server is down."""
+OUTAGE_RETRY_S = 60.0
+"""How long after a failed fetch logins use the old keys without trying the server again."""
+OUTAGE_EVIDENCE_S = 600.0
+"""How long after a failed fetch logins use the old keys instead of waiting for another login's retry."""
 CACHED_VALIDATORS_MAX = 256
 
 
@@ -50,19 +57,19 @@ class Validators:
         self._clock = clock
         self._validator_cache = BoundedCache[str, tuple[ACLAuthMethod, Validator]](CACHED_VALIDATORS_MAX)
 
-    def make(self, method: ACLAuthMethod) -> Validator:
+    def make(self, method: ACLAuthMethod, log: Log) -> Validator:
         """Create a validator. Raises ValueError for an invalid configuration."""
         if method.type == "kubernetes":
             return KubernetesValidator(jwt.decode_config(KubernetesConfig, method.config), self._web)
-        return JWTValidator(jwt.decode_config(JWTConfig, method.config), self._web, self._clock)
+        return JWTValidator(jwt.decode_config(JWTConfig, method.config), self._web, self._clock, log)
 
-    def for_method(self, method: ACLAuthMethod) -> Validator:
+    def for_method(self, method: ACLAuthMethod, log: Log) -> Validator:
         """Return the cached validator for a stored auth method, creating it if needed. Raises RPCError."""
         cache_entry = self._validator_cache.get(method.name)
         if cache_entry is not None and cache_entry[0] is method:
             return cache_entry[1]
         try:
-            validator = self.make(method)
+            validator = self.make(method, log)
         except ValueError as error:
             name = quote(method.name)
             raise RPCError(f"auth method validator for {name} could not be initialized: {error}") from None
@@ -73,7 +80,7 @@ class Validators:
 class JWTValidator:
     """Validates JWTs signed by a third party, using configured or published keys."""
 
-    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock, log: Log) -> None:
         """Check the configuration and parse its keys. Raises ValueError."""
         jwt.check_config(config)
         self._config = config
@@ -84,7 +91,7 @@ class JWTValidator:
                 self._keys.append(jws.parse_pem_key(text))
             except ValueError as error:
                 raise ValueError(f"error parsing public key JWTValidationPubKeys[{position}]: {error}") from None
-        self._published_keys = None if self._keys else PublishedKeys(config, http_client, clock)
+        self._published_keys = None if self._keys else PublishedKeys(config, http_client, clock, log)
         self.empty_identity = jwt.empty_identity(config)
 
     async def check_provider(self) -> None:
@@ -118,22 +125,53 @@ class JWTValidator:
         """
         if self._published_keys is None:
             return token.is_signed_by(self._keys)
-        if token.is_signed_by(await self._published_keys.keys(KEYS_AGE_MAX_S)):
+        if token.is_signed_by(await self._published_keys.trusted_keys()):
             return True
         return token.is_signed_by(await self._published_keys.keys(0))
+
+
+class FetchFailed(ValueError):
+    """The keys or the discovery document could not be fetched from the URL in the configuration's `field`."""
+
+    def __init__(self, field: str, cause: Exception) -> None:
+        super().__init__(f"error checking {field}: {cause}")
+        self.is_outage = isinstance(cause, ProviderDown)
 
 
 class PublishedKeys:
     """The keys published at a JWKS URL, which is either configured or found by OpenID Connect Discovery."""
 
-    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock) -> None:
+    def __init__(self, config: JWTConfig, http_client: HTTPClient, clock: Clock, log: Log) -> None:
         self._config = config
         self._web = http_client
         self._clock = clock
+        self._log = log
         self._cached_keys: list[jws.Key] = []
-        self._failure: str | None = None
+        self._failure: FetchFailed | None = None
         self._keys_cached_at = self._fetched_at = -math.inf
         self._fetch_lock = asyncio.Lock()
+
+    async def trusted_keys(self) -> list[jws.Key]:
+        """Return the keys for a login: recent ones, or the last known ones during an outage. Raises ValueError.
+
+        A fetch from a silent host lasts until its timeout, so only one login at a time waits for a retry.
+        """
+        evidence_age_max_s = OUTAGE_EVIDENCE_S if self._fetch_lock.locked() else OUTAGE_RETRY_S
+        since_fetch_s = self._clock.monotonic() - self._fetched_at
+        if self._can_use_old_keys() and since_fetch_s < evidence_age_max_s:
+            return self._cached_keys
+        try:
+            return await self.keys(KEYS_AGE_MAX_S)
+        except ValueError:
+            if self._can_use_old_keys():
+                return self._cached_keys
+            raise
+
+    def _can_use_old_keys(self) -> bool:
+        """Return whether the last fetch found the server down, and the keys are young enough to outlast that."""
+        if self._failure is None or not self._failure.is_outage:
+            return False
+        return self._clock.monotonic() - self._keys_cached_at < OUTAGE_KEYS_AGE_MAX_S
 
     async def keys(self, age_max_s: float) -> list[jws.Key]:
         """Return the keys, fetching them if they are older than `age_max_s`. Raises ValueError.
@@ -149,18 +187,28 @@ class PublishedKeys:
             is_due = since_fetch_s >= REFETCH_INTERVAL_S if self._failure else self._keys_cached_at < cutoff
             if is_due:
                 await sleep(max(FETCH_GAP_S - since_fetch_s, 0))
-                started_at = self._clock.monotonic()
-                try:
-                    self._cached_keys = await self._fetch()
-                except ValueError as error:
-                    self._failure = str(error)
-                else:
-                    self._failure = None
-                    self._keys_cached_at = started_at
-                self._fetched_at = self._clock.monotonic()
+                await self._refresh()
         if self._failure:
-            raise ValueError(self._failure)
+            raise ValueError(str(self._failure))
         return self._cached_keys
+
+    async def _refresh(self) -> None:
+        """Fetch the keys, and record the result. Any valid key set replaces them, even an empty one."""
+        started_at = self._clock.monotonic()
+        try:
+            self._cached_keys = await self._fetch()
+        except FetchFailed as failure:
+            self._failure = failure
+            if failure.is_outage:
+                self._log.warn(
+                    "an auth method's key server is down; restore it, because known keys serve for at most a day",
+                    error=str(failure),  # contains the URL, without credentials
+                    has_usable_keys=self._can_use_old_keys(),
+                )
+        else:
+            self._failure = None
+            self._keys_cached_at = started_at
+        self._fetched_at = self._clock.monotonic()
 
     async def _fetch(self) -> list[jws.Key]:
         config = self._config
@@ -176,7 +224,7 @@ class PublishedKeys:
         try:
             return jws.parse_key_set(await self._web(url, ca_cert=ca_cert))
         except (ValueError, NetError) as error:
-            raise ValueError(f"error checking {name}: {error}") from None
+            raise FetchFailed(name, error) from None
 
     async def _discover_jwks_url(self, issuer: str) -> str:
         """Return the URL of a provider's keys. The provider must report the same issuer that was requested."""
@@ -196,7 +244,7 @@ class PublishedKeys:
                 raise ValueError("oidc: jwks_uri does not use https")
             return url
         except (ValueError, NetError) as error:
-            raise ValueError(f"error checking OIDCDiscoveryURL: {error}") from None
+            raise FetchFailed("OIDCDiscoveryURL", error) from None
 
 
 class KubernetesValidator:

@@ -1,6 +1,7 @@
 """The table of logins with the verdicts of Consul 1.16.4: ours are the same, but for the differences named here."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 
@@ -56,7 +57,8 @@ async def verdict(source, row):
     rule = ACLBindingRule(bind_type="service", bind_name=row.bind, selector=row.selector)
     failure = "no method"
     try:
-        validator = Validators(web, Clock()).make(ACLAuthMethod(type="jwt", config=row.method(source, URL)))
+        method = ACLAuthMethod(type="jwt", config=row.method(source, URL))
+        validator = Validators(web, Clock()).make(method, Mock())
         await validator.check_provider()
         failure = "no rule"
         check_rule(rule, validator.empty_identity)

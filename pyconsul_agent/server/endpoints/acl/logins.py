@@ -93,7 +93,7 @@ class AuthMethods(ACLService):
         self._datacenter_role.require_tokens(REPLICATION_REQUIRED_ERROR)
         method = self._validate_method(request.auth_method)
         try:
-            await self._validators.make(method).check_provider()
+            await self._validators.make(method, self._log).check_provider()
         except (ValueError, NetError) as error:
             raise RPCError(f"Invalid Auth Method: {error}") from None
         body = ACLAuthMethodBatchSetRequest(auth_methods=(method,))
@@ -164,7 +164,7 @@ class AuthMethods(ACLService):
         method = acl_reads.auth_method(self._store, WatchSet(), rule.auth_method)[1]
         if method is None:
             raise RPCError(f"cannot find auth method with name {quote(rule.auth_method)}")
-        check_rule(rule, self._validators.for_method(method).empty_identity)
+        check_rule(rule, self._validators.for_method(method, self._log).empty_identity)
         self._require_server_support(rule)
         rule = replace(rule, id=rule.id or self._new_uuid())
         body = ACLBindingRuleBatchSetRequest(binding_rules=(rule,))
@@ -214,7 +214,7 @@ class Logins(ACLService):
         if method is None or auth is None:
             raise TokenNotFound(f"ACL not found: auth method {quote(name)} not found")
         try:
-            caller = await self._validators.for_method(method).login(auth.bearer_token)
+            caller = await self._validators.for_method(method, self._log).login(auth.bearer_token)
         except (ValueError, NetError) as error:
             raise RPCError(str(error)) from None
         bindings = apply_binding_rules(
