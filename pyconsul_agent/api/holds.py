@@ -419,6 +419,7 @@ class Hold(ABC):
             return [row["ID"] for row in rows or () if row["Name"] == self._name]
 
         list_call = read_call("/v1/session/list", strays, {"consistent": True, "timeout": limit_s})
+        list_call = replace(list_call, warns_if_hidden=False)  # the application did not ask for this list
         for session in await self._caller.perform(list_call):
             await self._destroy(session, limit_s)
         self._unanswered_creates = 0

@@ -6,7 +6,7 @@ import itertools
 import anyio
 import pytest
 
-from pyconsul_agent import LockTimeout, NoAnswer
+from pyconsul_agent import Consul, LockTimeout, NoAnswer
 from pyconsul_agent.api import holds
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
@@ -167,6 +167,23 @@ async def test_session_with_lost_response_is_destroyed(consul, monkeypatch):
     await asyncio.wait([task])
     assert task.cancelled()
     assert [session.id for session in await consul.client.sessions.all()] == [other]
+
+
+@pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root"}})
+async def test_search_for_a_lost_session_does_not_warn_of_hidden_items(consul, caplog):
+    class Broken(Caller):
+        async def send(self, method, target, body=b"", timeout_s=None):
+            if target.endswith("/create"):
+                raise NoAnswer("the connection broke")
+            return await super().send(method, target, body)
+
+    await consul.client.acl.create_policy("job", 'key "job" { policy = "write" }')
+    token = await consul.client.acl.create_token(policies=["job"])
+    async with Consul(consul.url, token=token.secret) as client:
+        with pytest.raises(NoAnswer):
+            await Client(Broken(client)).lock("job", timeout=0).acquire()
+    assert "/v1/session/list" in [request.path for request in consul.requests]
+    assert "ACLs" not in caplog.text
 
 
 async def test_cleanup_waits_for_in_flight_write(consul):
