@@ -3,10 +3,11 @@
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { MEMBERS, releaseOf, STATES } from "../model/members.js";
+import { joinFlags } from "../model/join.js";
 import { may } from "../model/rights.js";
-import { SELF } from "../model/self.js";
+import { domainOf, SELF } from "../model/self.js";
 import { duration, moment } from "../model/words.js";
-import { add, addGroup, ENROLLMENT, joinFlags, remove, retire, rotate, SECRETS } from "../parts/machine-actions.js";
+import { add, addGroup, ENROLLMENT, remove, retire, rotate, SECRETS } from "../parts/machine-actions.js";
 import { pageHead } from "../parts/page-head.js";
 import { whenThere } from "../parts/states.js";
 
@@ -41,13 +42,14 @@ export function machinesPage(page) {
   const members = page.watch(MEMBERS, OFTEN);
   const certificates = page.watch("/v1/internal/ui/certificates", OFTEN);
   const agent = page.watch(SELF, { every: 600_000 });
+  const version = page.watch("/v1/agent/version", { every: 600_000 });
   return () => {
     /** @type {Member[]} */
     const all = (!members.error && members.data) || [];
     const named = new Map(all.map((member) => [member.Name, member]));
     const ends = new Map(Object.entries((!certificates.error && certificates.data) || {}));
     const servers = all.filter((member) => member.Status === 1 && member.Tags.role === "consul");
-    const flags = () => joinFlags(servers, agent.data);
+    const flags = () => joinFlags(servers, domainOf(agent.data), version.data);
     const row = (/** @type {Machine} */ machine) =>
       machineRow(machine, named.get(machine.Name), ends.get(machine.Name));
     return [
@@ -55,6 +57,8 @@ export function machinesPage(page) {
         title: "Machines",
         about: "Every enrolled machine, including absent ones. Retire one that is gone; remove one that was stolen.",
         actions: may("acl") &&
+          !agent.isLoading &&
+          version.data &&
           servers.length > 0 && [
             button("Add a server", () => add("server", flags())),
             button("Add a client", () => add("client", flags())),

@@ -3,13 +3,11 @@
 import { ask, Refusal } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
-import { domainOf } from "../model/self.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
 import { attempt, notice } from "./notice.js";
 
 /**
- * @typedef {import("../model/types.js").Member} Member
  * @typedef {{ subject: string, name: string, effect: string, endsRoles: string[] }} Secret
  *   `endsRoles`: the roles of `cluster credentials` whose files a rotation invalidates
  */
@@ -50,22 +48,6 @@ export const SECRETS = [
     endsRoles: [],
   },
 ];
-
-/** What a new machine must be told to find the cluster. @param {Member[]} servers @param {any} self */
-export function joinFlags(servers, self) {
-  const { dc, port } = servers[0].Tags;
-  const hosts = servers.map(({ Addr, Port }) =>
-    Port === 8301 ? Addr : `${Addr.includes(":") ? `[${Addr}]` : Addr}:${Port}`,
-  );
-  return [
-    ...hosts.sort().map((host) => `-retry-join ${host}`),
-    port !== "8300" && `-server-port ${port}`,
-    dc !== "dc1" && `-datacenter ${dc}`,
-    domainOf(self) !== "consul" && `-domain ${domainOf(self)}`,
-  ]
-    .filter(Boolean)
-    .join(" ");
-}
 
 /**
  * Sends a POST and returns its result. A refusal is shown, and gives undefined.
