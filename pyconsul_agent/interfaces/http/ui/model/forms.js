@@ -217,7 +217,7 @@ const METHOD_HEAD = [
     options: { jwt: "jwt: a signed token from an identity provider", kubernetes: "kubernetes: a service account" },
   },
   { path: "Description", label: "Description" },
-  { path: "MaxTokenTTL", label: "Tokens expire after", placeholder: "1m to 24h" },
+  { path: "MaxTokenTTL", label: "Tokens expire after", placeholder: "Never; or a duration, such as 8h" },
   {
     path: "TokenLocality",
     label: "Tokens are valid in",

@@ -1,6 +1,6 @@
 /** What the token may write, so that a page offers nothing that the agent would refuse. */
 
-import { ask, Refusal } from "../core/api.js";
+import { access, ask, Refusal } from "../core/api.js";
 import { live } from "../core/live.js";
 import { route } from "../core/route.js";
 import { SUMMARY } from "./fleet.js";
@@ -50,7 +50,15 @@ export function may(Resource, Segment = "", Access = "write") {
   return known.isAllowed;
 }
 
-/** The same for a dialog, which is not drawn again. @param {string} Resource @param {string} Segment */
+/** Whether ACLs may hide items without saying so. They do not from an administrator who may read every kind. */
+export function mayHideItems() {
+  if (!access.isClosed) return false;
+  const summary = live(SUMMARY).data;
+  const reads = ["key", "intention", "mesh", "query", "session"].map((resource) => may(resource, "", "read"));
+  return ![may("acl"), summary?.SeesAllServices, summary?.SeesAllNodes, ...reads].every(Boolean);
+}
+
+/** Like `may`, for a dialog, which is not drawn again. @param {string} Resource @param {string} Segment */
 export async function mayNow(Resource, Segment) {
   const [isAllowed] = await decide([{ Resource, Segment, Access: "write" }]);
   return isAllowed;

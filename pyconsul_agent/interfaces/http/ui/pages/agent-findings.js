@@ -77,13 +77,17 @@ function findingLine({ Severity, Node, Summary, Since, Action }) {
       h("span", { class: `word ${Severity}` }, Severity),
       at > 0 && sinceView({ at, isExact: true, isFlapping: false }),
     ),
-    h("p", null, Summary),
+    h("p", null, withCode(Summary)),
     adviceView(Action),
   );
 }
 
 /** What to do, with its commands as code. @param {string | undefined} action */
 export function adviceView(action) {
-  const parts = action?.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part));
-  return action && h("p", { class: "related" }, parts);
+  return action && h("p", { class: "related" }, withCode(action));
+}
+
+/** Shows the parts of an agent's message that are in backticks as code. @param {string} text */
+export function withCode(text) {
+  return text.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part));
 }

@@ -12,7 +12,7 @@ import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED } from "../parts/mesh.js";
 import { attempt } from "../parts/notice.js";
 import { flappingTag, sinceView, timeView } from "../parts/since.js";
-import { adviceView } from "./agent-findings.js";
+import { adviceView, withCode } from "./agent-findings.js";
 
 /**
  * @typedef {import("../model/fleet.js").Fleet} Fleet
@@ -80,7 +80,10 @@ function causeView(cause, fleet, journal) {
     ),
     checks.slice(0, CHECKS_MAX).map((check, at) => checkLine(check, service?.failing[at])),
     checks.some((check) => check.isStarting) && h("p", { class: "related" }, "An instance is still starting."),
-    service?.problem && [h("p", { class: "related" }, service.problem.Summary), dismissView(name, service.problem)],
+    service?.problem && [
+      h("p", { class: "related" }, withCode(service.problem.Summary)),
+      dismissView(name, service.problem),
+    ],
     namesView(
       service ? "Depends on failing " : "Affects ",
       related.map((other) => other.name),
@@ -99,7 +102,7 @@ function goneView({ name, health, callers, removal, problem }) {
       sinceView(removal && { at: removal.at, isExact: true, isFlapping: false }),
     ),
     removal && h("p", { class: "related" }, `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed.`),
-    problem && h("p", { class: "related" }, problem.Summary),
+    problem && h("p", { class: "related" }, withCode(problem.Summary)),
     namesView("Upstream of ", callers),
     problem && dismissView(name, problem),
   ];

@@ -1,9 +1,9 @@
 /** The journal of changes: who did what and when, by kind, time and actor, or everything around a moment. */
 
-import { access } from "../core/api.js";
 import { Page } from "../core/page.js";
 import { go, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
+import { mayHideItems } from "../model/rights.js";
 import { actorName } from "../model/actors.js";
 import { changesPath, rowsOf, whyUnknown } from "../model/journal.js";
 import { moment } from "../model/words.js";
@@ -187,7 +187,7 @@ function resultView(filters, sources) {
     filters.before && link("Back to the latest", {}),
     later?.isCut && link("Later changes", { at: instantOf(rows[rows.length - 1].Time) }),
     commitsView(rows, { marked: Date.parse(filters.at), cut }) ||
-      empty("No change matches", access.isClosed ? "No changes are visible to you." : "No changes are recorded."),
+      empty("No change matches", mayHideItems() ? "No changes are visible to you." : "No changes are recorded."),
     cut && link("Earlier changes", { at: "", before: String(cut) }),
   ];
 }

@@ -1,9 +1,10 @@
 /** One service: why it fails, every instance with its checks, its neighbors, its routing and its past. */
 
-import { access, url } from "../core/api.js";
+import { url } from "../core/api.js";
 import { memo } from "../core/page.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { mayHideItems } from "../model/rights.js";
 import { dashboardOf } from "../model/dashboards.js";
 import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
 import { hrefOf, INTENTIONS, nameOf } from "../model/intentions.js";
@@ -23,7 +24,7 @@ import { Runs, unknownWord } from "../parts/runs.js";
 import { searchField } from "../parts/search.js";
 import { empty, emptyList, hiddenNote, whenFound } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
-import { adviceView } from "./agent-findings.js";
+import { adviceView, withCode } from "./agent-findings.js";
 import { dismissView } from "./attention.js";
 import { findingsView } from "./findings.js";
 import { watchRouting } from "./routing.js";
@@ -107,8 +108,8 @@ function problemsView(name) {
       "li",
       { class: `trouble ${problem.Severity}` },
       h("div", null, h("span", { class: `word ${problem.Severity}` }, problem.Severity)),
-      h("p", null, problem.Summary),
-      problem.Details.map((line) => h("p", { class: "related" }, line)),
+      h("p", null, withCode(problem.Summary)),
+      problem.Details.map((line) => h("p", { class: "related" }, withCode(line))),
       adviceView(problem.Action),
       dismissView(name, problem),
     ),
@@ -270,7 +271,7 @@ function intentionsView(name, { data, error }) {
   if (error?.trouble === "meshless") return null;
   /** @type {import("../model/types.js").Intention[]} */
   const all = data ?? [];
-  const none = access.isClosed ? "None visible for this service." : "None for this service.";
+  const none = mayHideItems() ? "None visible for this service." : "None for this service.";
   const own = all.filter((intention) => [intention.SourceName, intention.DestinationName].includes(name));
   return h(
     "section",

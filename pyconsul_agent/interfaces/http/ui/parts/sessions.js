@@ -1,9 +1,9 @@
 /** Sessions: the processes that hold locks. */
 
-import { access, put, url } from "../core/api.js";
+import { put, url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { may } from "../model/rights.js";
+import { may, mayHideItems } from "../model/rights.js";
 import { duration } from "../model/words.js";
 import { confirmed } from "./dialog.js";
 import { attempt } from "./notice.js";
@@ -16,7 +16,7 @@ export function sessionLines({ data, error }, { withNode = false } = {}) {
   /** @type {Session[]} */
   const all = data ?? [];
   if (!all.length)
-    return h("p", { class: "soft" }, access.isClosed ? "None visible to you." : "None: no locks are held.");
+    return h("p", { class: "soft" }, mayHideItems() ? "None visible to you." : "None: no locks are held.");
   return h(
     "ul",
     { class: "lines" },

@@ -1,9 +1,9 @@
 /** What a page shows when it has nothing to show. */
 
-import { access } from "../core/api.js";
 import { to } from "../core/route.js";
 import { token } from "../core/token.js";
 import { h } from "../core/view.js";
+import { mayHideItems } from "../model/rights.js";
 import { icon } from "./icon.js";
 import { login } from "./login.js";
 import { pageHead } from "./page-head.js";
@@ -33,7 +33,7 @@ export function empty(title, text, action) {
  * @param {Child} text
  * @param {boolean} [mayHide] where it is known better than by the default policy
  */
-export function emptyList(title, text, mayHide = access.isClosed) {
+export function emptyList(title, text, mayHide = mayHideItems()) {
   if (!mayHide) return empty(title, text);
   return empty(
     token() ? "Nothing is visible to your token" : "Nothing to see without a token",
@@ -95,7 +95,7 @@ export function trouble(source) {
     { class: "empty", key: "trouble", role: "alert" },
     h("h2", null, title),
     h("p", null, TEXTS[error.trouble] ?? error.message),
-    error.trouble === "missing" && access.isClosed && h("p", null, "It may also be hidden by access control."),
+    error.trouble === "missing" && mayHideItems() && h("p", null, "It may also be hidden by access control."),
     error.trouble === "leaderless" && h("a", { href: to("overview") }, "See why"),
     error.trouble !== "missing" && h("button", { type: "button", onclick: () => source.refresh() }, "Try again"),
   );
