@@ -73,6 +73,15 @@ export function testEditor(
     await page.unrouteAll({ behavior: "wait" });
     await saveOnly("first");
 
+    // An edit outlasts a visit to another page. A dialog asks before it is left instead.
+    await reopen();
+    if (!(await page.getByRole("dialog").count())) {
+      await input.fill("kept");
+      await reopen();
+      assert.equal(await input.inputValue(), "kept");
+      await button(page, "Discard them").click();
+    }
+
     // It is changed during an edit. The page is hidden, so only the save can find that out.
     await reopen();
     await input.fill("second");

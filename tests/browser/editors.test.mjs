@@ -128,6 +128,8 @@ guarded("a new intention or auth method replaces no existing one", async (page) 
   await button(page, "Store it").click();
   await page.getByText("This intention already exists.").waitFor();
   assert.equal((await manage(path)).Action, "deny");
+  await button(page, "Cancel").click();
+  await page.waitForURL(/intentions$/);
   await manage("acl/auth-method", "PUT", { Name: "taken", ...JWT });
   await visit(page, "acls/auth-methods/create", secured);
   await page.getByLabel("Name").fill("taken");
@@ -181,6 +183,7 @@ guarded("a key's draft ends with the login", async (page) => {
   await visit(page, "kv/private/edit", secured);
   await page.getByLabel("Value of private").fill("another secret");
   await button(page, "Log out").click();
+  await button(page, "Discard them").click();
   await page.getByText("Your token may not see this").waitFor();
   assert.equal(await page.locator("textarea").count(), 0);
 });

@@ -13,6 +13,7 @@ import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
 import { LEADER } from "./model/self.js";
+import { mayCloseDialogs } from "./parts/dialog.js";
 import { loginByCode, onLogin } from "./parts/login.js";
 import { notice } from "./parts/notice.js";
 import { listenForPalette } from "./parts/palette.js";
@@ -33,6 +34,7 @@ let page = null;
 /** @type {Page | null} */
 let frame = null;
 let shown = "";
+let shownAddress = "";
 
 /** The shell watches too, for as long as datacenter and token stay the same. */
 function startFrame() {
@@ -59,9 +61,19 @@ function startFrame() {
   made.draw();
 }
 
+/** Shows the new address, unless the person chooses to stay in an edited dialog. */
+function navigate() {
+  if (mayCloseDialogs()) show();
+  else history.pushState(null, "", shownAddress);
+}
+
 function show() {
+  shownAddress = location.href;
   const here = route();
   if (!here.dc || !here.section) return void enter(here.dc);
+  // Some fields report their value only when they are left, which the Back button does not do.
+  const field = document.activeElement;
+  if (field instanceof HTMLElement && field.closest("form.form")) field.blur();
   // A question belongs to the page that asked it.
   for (const dialog of document.querySelectorAll("dialog")) dialog.close();
   // A page changes its own search and tabs; only another page begins anew.
@@ -128,5 +140,5 @@ addEventListener("unhandledrejection", (event) => {
 listenForSearch();
 listenForPalette();
 listenForHelp();
-follow(show);
+follow(navigate);
 void loginByCode().finally(show);

@@ -60,9 +60,21 @@ function mergedByName(base = [], mine = [], theirs = []) {
   return items.filter(Boolean);
 }
 
-/** Returns a text of only those fields that differ from `other`. @param {any} content @param {any} other */
+/** Returns the names of the differing fields that are texts of several lines. @param {any} one @param {any} other */
+export function differingTexts(one, other) {
+  return Object.keys({ ...one, ...other }).filter((name) => {
+    const values = [one?.[name] ?? "", other?.[name] ?? ""];
+    const areTexts = values.every((value) => typeof value === "string");
+    return areTexts && values[0] !== values[1] && values.some((text) => text.includes("\n"));
+  });
+}
+
+/** Returns a text of the remaining fields that differ from `other`. @param {any} content @param {any} other */
 export function differingFields(content, other) {
-  const names = Object.keys(content ?? {}).filter((name) => !isEqual(content[name], other?.[name]));
+  const texts = differingTexts(content, other);
+  const names = Object.keys(content ?? {}).filter(
+    (name) => !texts.includes(name) && !isEqual(content[name], other?.[name]),
+  );
   const lines = names.sort().flatMap((name) => linesOf(name, content[name]));
   return lines.join("\n");
 }

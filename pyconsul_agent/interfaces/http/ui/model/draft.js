@@ -27,10 +27,21 @@ export function keptDraft(name) {
   return draft?.isEdited ? draft : undefined;
 }
 
-/** Keeps a draft's edits when its page is left. @param {string} name @param {Draft} draft */
-export function keepDraft(name, draft) {
-  for (const [id, other] of kept) if (!other.isEdited) kept.delete(id);
-  kept.set(`${route().dc}/${name}`, draft);
+/**
+ * Returns the draft of a form on a page. Its edits are kept under `name` when the page is left.
+ * @param {string} name @param {Editor} editor @param {() => void} redraw
+ */
+export function pageDraft(name, editor, redraw) {
+  const draft = keptDraft(name) ?? new Draft(editor, redraw, name);
+  draft.isRestored = draft.isEdited;
+  draft.editor = editor;
+  draft.redraw = redraw;
+  return draft;
+}
+
+/** Whether any page has an unsaved edit. */
+export function hasKeptDrafts() {
+  return [...kept.values()].some((draft) => draft.isEdited);
 }
 
 /** Drops the kept drafts, because they hold what the previous token could read. */
@@ -39,7 +50,7 @@ export function forgetDrafts() {
 }
 
 addEventListener("beforeunload", (event) => {
-  if ([...kept.values()].some((draft) => draft.isEdited)) event.preventDefault();
+  if (hasKeptDrafts()) event.preventDefault();
 });
 
 export class Draft {
@@ -47,6 +58,8 @@ export class Draft {
   problem = "";
   /** Whether it is shown as JSON instead of as a form. */
   isRaw = false;
+  /** Whether its edit is from an earlier visit to the page. */
+  isRestored = false;
   /** @type {any} The latest known object: null if it is gone, and undefined if it is unknown. */
   #stored;
   /** @type {any} */
@@ -57,8 +70,9 @@ export class Draft {
   #datacenter = route().dc;
   #content;
 
-  /** @param {Editor} editor @param {() => void} redraw */
-  constructor(editor, redraw) {
+  /** @param {Editor} editor @param {() => void} redraw @param {string} [name] see `pageDraft` */
+  constructor(editor, redraw, name = "") {
+    this.name = name;
     this.editor = editor;
     this.redraw = redraw;
     this.isNew = Boolean(editor.start);
@@ -113,9 +127,16 @@ export class Draft {
 
   /** @param {any} value @param {string} [text] */
   edit(value, text) {
+    if (!this.isEdited) this.isRestored = false;
     this.#edit = { base: this.#edit?.base ?? this.#stored, value, text };
+    if (this.name) this.#keep();
     this.problem = "";
     this.redraw();
+  }
+
+  #keep() {
+    for (const [id, other] of kept) if (!other.isEdited) kept.delete(id);
+    kept.set(`${this.#datacenter}/${this.name}`, this);
   }
 
   /** Edits some of the fields. @param {object} fields */
@@ -155,7 +176,10 @@ export class Draft {
   async #create() {
     const { value, editor } = this;
     const existing = await this.#read(value);
-    if (!existing && (await editor.send(value, null)) !== false) return true;
+    if (!existing && (await editor.send(value, null)) !== false) {
+      this.#edit = null;
+      return true;
+    }
     throw new Refusal("refused", editor.exists?.(value) ?? `This ${editor.noun} already exists.`);
   }
 

@@ -5,7 +5,7 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { readCurrent } from "../model/current.js";
-import { Draft } from "../model/draft.js";
+import { pageDraft } from "../model/draft.js";
 import { AUTH_METHOD_FIELDS, BINDING_RULE_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
@@ -13,6 +13,8 @@ import { documentForm } from "../parts/document.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
 import { whenEditable } from "../parts/states.js";
+
+/** @typedef {import("../model/draft.js").Draft} Draft */
 
 /**
  * @typedef {{ ID: string, Description: string, AuthMethod: string, Selector: string, BindType: string,
@@ -38,7 +40,8 @@ function fieldsOf(draft) {
 /** @param {import("../core/page.js").Page} page */
 function newMethod(page) {
   page.title = "New auth method";
-  const draft = new Draft(
+  const draft = pageDraft(
+    "new-auth-method",
     {
       noun: "auth method",
       start: START,
@@ -68,7 +71,8 @@ function knownMethod(page, name) {
   const path = url`/v1/acl/auth-method/${name}`;
   const source = page.watch(path, { every: 10_000, isUncached: true });
   const rules = page.watch(`${RULES}?authmethod=${encodeURIComponent(name)}`, { every: 10_000, isUncached: true });
-  const draft = new Draft(
+  const draft = pageDraft(
+    `auth-method/${name}`,
     { noun: "auth method", read: () => readCurrent(path), send: (method) => put(path, method) },
     page.redraw,
   );
@@ -82,6 +86,7 @@ function knownMethod(page, name) {
       typed: name,
     });
     if (isSure && (await attempt(() => remove(path), `${name} was deleted`))) {
+      for (const deleted of [draft, ...opened.values()]) deleted.discard();
       refresh(METHODS);
       go(to("acls", "auth-methods"));
     }
@@ -125,7 +130,7 @@ function rulesView(method, rules, opened, redraw) {
   const toggle = (/** @type {string} */ id) => {
     if (opened.has(id)) return close(id);
     const editor = ruleEditor(method, id, () => close(id));
-    opened.set(id, new Draft(editor, redraw));
+    opened.set(id, pageDraft(`binding-rule/${method}/${id}`, editor, redraw));
     rules.refresh();
     redraw();
   };
@@ -184,10 +189,14 @@ function ruleEditor(method, id, close) {
 
 /** @param {string} id @param {Draft} draft @param {() => void} close */
 function ruleForm(id, draft, close) {
+  const discard = () => {
+    draft.discard();
+    close();
+  };
   const leave = async () => {
     if (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule was deleted")) {
       refresh(RULES);
-      close();
+      discard();
     }
   };
   return documentForm({
@@ -198,6 +207,6 @@ function ruleForm(id, draft, close) {
     isReadOnly: !may("acl"),
     others: id
       ? h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete the rule")
-      : h("button", { type: "button", onclick: close }, "Cancel"),
+      : h("button", { type: "button", onclick: discard }, "Cancel"),
   });
 }

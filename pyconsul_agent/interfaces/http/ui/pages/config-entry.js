@@ -7,7 +7,7 @@ import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { contentOf } from "../model/content.js";
 import { readAtPrimary, requireUnchanged } from "../model/current.js";
-import { Draft } from "../model/draft.js";
+import { keptDraft, pageDraft } from "../model/draft.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
 import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
 import { mayWriteEntry } from "../model/rights.js";
@@ -37,7 +37,7 @@ export function configEntryPage(page) {
 /** @param {import("../core/page.js").Page} page */
 function newEntry(page) {
   page.title = "New config entry";
-  let kind = "service-defaults";
+  let kind = Object.keys(KINDS).find((choice) => keptDraft(`new-config/${choice}`)) ?? "service-defaults";
   let draft = newDraft(kind, page.redraw);
   const names = serviceNames(page);
   return () => [
@@ -77,7 +77,8 @@ function nameField(kind) {
 
 /** @param {string} kind @param {() => void} redraw */
 function newDraft(kind, redraw) {
-  return new Draft(
+  return pageDraft(
+    `new-config/${kind}`,
     {
       noun: "entry",
       start: { Kind: kind, Name: FIXED_NAMES[kind] ?? "" },
@@ -103,7 +104,8 @@ function knownEntry(page, kind, name) {
     changesPath({ kind: "config", type: kind, name, newest: true, limit: VERSIONS_MAX }),
     source,
   );
-  const draft = new Draft(
+  const draft = pageDraft(
+    `config/${kind}/${name}`,
     {
       noun: "entry",
       read: () => readAtPrimary(path),
@@ -157,6 +159,7 @@ async function forget(kind, name, seen) {
     await remove(path);
   };
   if (isSure && (await attempt(removeUnchanged, `${name} was deleted`))) {
+    keptDraft(`config/${kind}/${name}`)?.discard();
     refresh(CONFIG);
     go(to("config"));
   }

@@ -9,7 +9,7 @@ import { go, to, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { isEqual } from "../model/content.js";
 import { readCurrent } from "../model/current.js";
-import { Draft, keepDraft, keptDraft } from "../model/draft.js";
+import { keptDraft, pageDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { decode, hasMixedEndings, hexDump, indented, isJson, jsonProblem, withEndingsOf } from "../model/value.js";
 import { bytes, number } from "../model/words.js";
@@ -24,6 +24,8 @@ import { endSession } from "../parts/sessions.js";
 import { empty, loading, whenThere } from "../parts/states.js";
 import { crumbs } from "./crumbs.js";
 import { UNLESS_KEPT, watchVersions } from "./versions.js";
+
+/** @typedef {import("../model/draft.js").Draft} Draft */
 
 /**
  * @typedef {import("../model/types.js").Entry} Entry
@@ -62,9 +64,7 @@ export function entryPanel(page, key) {
   const versions = watchVersions(own, key, source);
   const expiry = watchExpiry(own, key);
   own.onStop(source.listen(() => expiry.hurry()));
-  const draft = keptDraft(key) ?? new Draft(keyEditor(key), page.redraw);
-  draft.redraw = page.redraw;
-  keepDraft(key, draft);
+  const draft = pageDraft(`key/${key}`, keyEditor(key), page.redraw);
   const storedOf = memo((entries, ExpireAfter) => entries && { entry: entries[0], ExpireAfter });
   /** @type {{ id: string, holder: import("../core/live.js").Live } | null} */
   let lock = null;
@@ -282,7 +282,7 @@ async function forget(entry, isKept) {
       isBad: !isGone,
     });
     if (!isGone) return;
-    keptDraft(entry.Key)?.discard();
+    keptDraft(`key/${entry.Key}`)?.discard();
     go(toKey(entry.Key.slice(0, entry.Key.lastIndexOf("/") + 1)));
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;

@@ -203,7 +203,7 @@ function lineRow({ key, name, depth, isFolder, isOpen }, chosen, tree) {
           },
           name,
         ),
-        keptDraft(key) && h("span", { class: "tag" }, "draft"),
+        keptDraft(`key/${key}`) && h("span", { class: "tag" }, "draft"),
       ),
     ],
   };

@@ -3,7 +3,7 @@
 import { put } from "../core/api.js";
 import { go, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
-import { Draft } from "../model/draft.js";
+import { pageDraft } from "../model/draft.js";
 import { isJson, jsonProblem } from "../model/value.js";
 import { confirmed } from "../parts/dialog.js";
 import { draftStatus, formEvents, saveDraft } from "../parts/draft.js";
@@ -16,7 +16,8 @@ import { crumbs } from "./crumbs.js";
  * @returns {import("./keys.js").Panel}
  */
 export function newKeyPanel(page, folder) {
-  const draft = new Draft(
+  const draft = pageDraft(
+    `new-key/${folder}`,
     {
       noun: "key",
       start: { key: folder, text: "", expireAfter: "" },
@@ -52,7 +53,7 @@ export function newKeyPanel(page, folder) {
             { class: "field" },
             h("span", null, "Name"),
             h("input", {
-              value: folder,
+              value: key,
               required: true,
               autofocus: true,
               autocomplete: "off",
@@ -66,19 +67,20 @@ export function newKeyPanel(page, folder) {
             { class: "field" },
             h("span", null, "Value"),
             h("textarea", {
+              value: text,
               rows: 12,
               spellcheck: "false",
               oninput: (/** @type {any} */ event) => draft.set({ text: event.target.value }),
             }),
           ),
-          expiryField("", (expireAfter) => draft.set({ expireAfter })),
+          expiryField(draft.value.expireAfter, (expireAfter) => draft.set({ expireAfter })),
           hint && h("p", { class: "soft", role: "status" }, hint),
           draftStatus(draft),
           h(
             "div",
             { class: "actions", key: "actions" },
             h("button", { type: "submit", class: "primary" }, "Store the key"),
-            h("a", { class: "button", href: toKey(folder) }, "Cancel"),
+            h("a", { class: "button", href: toKey(folder), onclick: () => draft.discard() }, "Cancel"),
           ),
         ),
       ];

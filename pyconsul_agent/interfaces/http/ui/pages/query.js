@@ -7,7 +7,7 @@ import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { contentOf } from "../model/content.js";
 import { readCurrent } from "../model/current.js";
-import { Draft } from "../model/draft.js";
+import { keptDraft, pageDraft } from "../model/draft.js";
 import { QUERY_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
 import { count } from "../model/words.js";
@@ -37,7 +37,7 @@ function newQuery(page) {
     const { data } = await ask(QUERIES, { method: "POST", body: query });
     go(to("queries", data.ID));
   };
-  const draft = new Draft({ noun: "query", start: START, send }, page.redraw);
+  const draft = pageDraft("new-query", { noun: "query", start: START, send }, page.redraw);
   const names = serviceNames(page);
   return () => [
     pageHead({ up: UP(), title: "New query" }),
@@ -56,7 +56,8 @@ function knownQuery(page, id) {
   const path = url`/v1/query/${id}`;
   const source = page.watch(path, { isUncached: true });
   const names = serviceNames(page);
-  const draft = new Draft(
+  const draft = pageDraft(
+    `query/${id}`,
     {
       noun: "query",
       content: ([{ ID, ...query }]) => contentOf(query),
@@ -128,6 +129,7 @@ async function forget(id, name) {
     action: "Delete the query",
   });
   if (isSure && (await attempt(() => remove(url`/v1/query/${id}`), "The query was deleted"))) {
+    keptDraft(`query/${id}`)?.discard();
     refresh(QUERIES);
     go(to("queries"));
   }

@@ -58,10 +58,10 @@ export function tokenPage(page) {
           : [
               textField(
                 "Expires after",
-                "",
+                draft.value.ExpirationTTL ?? "",
                 (ExpirationTTL) => draft.set({ ExpirationTTL: ExpirationTTL || undefined }),
                 {
-                  placeholder: "Never; or 1m to 24h",
+                  placeholder: "Never; or a duration, such as 8h",
                 },
               ),
               h(
@@ -69,6 +69,7 @@ export function tokenPage(page) {
                 { class: "tick" },
                 h("input", {
                   type: "checkbox",
+                  checked: Boolean(draft.value.Local),
                   onchange: (/** @type {any} */ event) => draft.set({ Local: event.target.checked }),
                 }),
                 "Only in this datacenter",

@@ -5,11 +5,13 @@ import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { forget, read, store } from "../model/access.js";
-import { Draft } from "../model/draft.js";
+import { pageDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
 import { draftStatus, formEvents } from "./draft.js";
 import { attempt } from "./notice.js";
+
+/** @typedef {import("../model/draft.js").Draft} Draft */
 
 /** @typedef {import("../model/access.js").Kind} Kind */
 
@@ -35,7 +37,7 @@ export function accessEditor(page, kind, start, query = "") {
   };
   if (id) editor.read = (value) => read(kind, id, value.Local);
   else editor.start = start;
-  return { id, source, draft: new Draft(editor, page.redraw) };
+  return { id, source, draft: pageDraft(`${kind}/${id}`, editor, page.redraw) };
 }
 
 /**
@@ -56,6 +58,7 @@ export function accessForm({ kind, id, name, draft, fields, isFixed }) {
       action: `Delete the ${kind}`,
     });
     if (isSure && (await attempt(() => forget(kind, id), `The ${kind} was deleted`))) {
+      draft.discard();
       refresh(`/v1/acl/${PLURAL[kind]}`);
       go(to("acls", PLURAL[kind]));
     }

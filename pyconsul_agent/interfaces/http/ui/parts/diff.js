@@ -14,7 +14,7 @@ const BESIDE_MAX = 120;
 const SIGNS = { same: " ", removed: "−", added: "+" };
 
 /** @param {string} before @param {string} after */
-export function diffView(before, after) {
+export function diffView(before, after, { name = "", isNumbered = true } = {}) {
   if (before === after) return h("p", { class: "soft" }, "The values are equal.");
   const lines = diffLines(before, after);
   const isChanged = (/** @type {Line} */ line) => line.kind !== "same";
@@ -33,7 +33,7 @@ export function diffView(before, after) {
           h(
             "div",
             { class: lines[at].kind },
-            h("span", { class: "number" }, lines[at].number),
+            h("span", { class: "number" }, isNumbered && lines[at].number),
             h("span", null, SIGNS[lines[at].kind]),
             h("code", null, marked(lines[at].text, counterpart(lines, at))),
           ),
@@ -42,6 +42,7 @@ export function diffView(before, after) {
     h(
       "figcaption",
       { class: "soft" },
+      name && `${name}: `,
       `${count(amount("removed"), "line")} removed, ${amount("added")} added`,
       near.length > LINES_MAX && `; only the first ${LINES_MAX} are shown`,
     ),

@@ -1,7 +1,7 @@
 /** What every editor does with its draft: saves it, and shows why it was not saved. */
 
 import { h } from "../core/view.js";
-import { differingFields, isEqual, merged } from "../model/content.js";
+import { differingFields, differingTexts, isEqual, merged } from "../model/content.js";
 import { jsonProblem } from "../model/value.js";
 import { diffView } from "./diff.js";
 import { notice } from "./notice.js";
@@ -47,10 +47,12 @@ export function formEvents(draft, save = () => saveDraft(draft)) {
   };
 }
 
-/** Shows the draft's conflict, or the error of its last save. @param {Draft} draft */
+/** Shows the draft's conflict, the error of its last save, or that it was restored. @param {Draft} draft */
 export function draftStatus(draft) {
-  if (!draft.hasConflict)
-    return draft.problem && h("p", { class: "problem", role: "alert", key: "error" }, draft.problem);
+  if (!draft.hasConflict) {
+    if (draft.problem) return h("p", { class: "problem", role: "alert", key: "error" }, draft.problem);
+    return draft.isRestored && draft.isEdited && restoredNote(draft);
+  }
   const { base, value, theirs, text } = draft;
   const isInvalid = text !== undefined && jsonProblem(text) !== null;
   return h(
@@ -73,7 +75,28 @@ export function draftStatus(draft) {
   );
 }
 
-/** @param {string} title @param {any} before @param {any} after */
+/** @param {Draft} draft */
+function restoredNote(draft) {
+  return h(
+    "p",
+    { class: "soft", role: "status", key: "restored" },
+    "This form has unsaved changes from your last visit. ",
+    h("button", { type: "button", onclick: () => draft.discard() }, "Discard them"),
+  );
+}
+
+/**
+ * Shows each text of several lines with its own line numbers, and the other fields without any.
+ * @param {string} title @param {any} before @param {any} after
+ */
 function changeView(title, before, after) {
-  return [h("p", null, title), diffView(differingFields(before, after), differingFields(after, before))];
+  const texts = differingTexts(before, after);
+  const fieldsBefore = differingFields(before, after);
+  const fieldsAfter = differingFields(after, before);
+  const hasOnlyTexts = texts.length > 0 && fieldsBefore === fieldsAfter;
+  return [
+    h("p", null, title),
+    !hasOnlyTexts && diffView(fieldsBefore, fieldsAfter, { isNumbered: false }),
+    texts.map((name) => diffView(before[name] ?? "", after[name] ?? "", { name })),
+  ];
 }
