@@ -128,7 +128,8 @@ class Walk:
 
     def _let_workloads_log_in(self) -> None:
         soon(lambda: [node["Status"] for node in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
-        self._nomad.run("nomad setup", self._server)
+        # These machines do not forward `.consul`, and this Nomad advertises its loopback address.
+        self._nomad.run("nomad setup", self._server, {"nomad.service.consul": self._host.address})
 
     def job(self) -> None:
         """Run the job with two sidecars and two gateways."""
