@@ -122,6 +122,7 @@ def follow(folder: Path, application: Application) -> None:
     operator, page = Operator(folder, application), read_steps()
 
     def with_application(block: str) -> None:
+        (folder / "web.hcl").write_text((ROOT / "examples/frameworks/web.hcl").read_text())
         operator.type(block, clients)
         application.token = (folder / "web.token").read_text().strip()
 

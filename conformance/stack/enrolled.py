@@ -23,6 +23,13 @@ WITHOUT_VERSION = {" -present-version latest": ""}
 """Removes the guide's flag from a command, so that the default or a test's own configuration applies."""
 
 
+def create_web_token(server: Machine) -> None:
+    """Write web.token, by following the step that the production guide links to."""
+    page = Recipe("python-production", "1. Create the token")
+    page.write("web.hcl", server)
+    page.run("> web.token", server)
+
+
 class EnrolledCluster:
     """The servers s1 to s3 at 10.0.0.1 to 10.0.0.3, and the client c1 at 10.0.0.11.
 
@@ -128,7 +135,7 @@ class EnrolledCluster:
 
     def application_token(self) -> str:
         """Return the token for the guide's `web` application, which can write under web/. It is also in web.token."""
-        self.production.run("> web.token", self._server)
+        create_web_token(self._server)
         return self._server.path("web.token").read_text().strip()
 
     @contextmanager

@@ -5,6 +5,7 @@ import json
 import pytest
 
 from conformance.clients.installs import conda_programs
+from conformance.stack.enrolled import create_web_token
 from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.waiting import wait_for
 
@@ -53,7 +54,7 @@ def test_lost_cluster_is_restored_from_s3(lan):
     store.run("aws s3 mb s3://example-backups; aws s3 cp s3.json s3://example-backups/consul/dc1/0-foreign.backup")
     production = Recipe("production")
     production.run("install -init", old)
-    production.run("> web.token", old)
+    create_web_token(old)
     old.run("pyconsul kv put -token-file web.token web/color blue; cp /var/lib/pyconsul/backup.key .")
     with complete_recipe("backup", "Backups in S3") as page:
         configure(page, old)

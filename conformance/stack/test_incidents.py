@@ -69,7 +69,7 @@ def test_stolen_machines_are_locked_out_and_secrets_revoked(enrolled):
         until_stopped_as_removed(stolen)
         page.run("token delete", trusted_server, {"ACCESSOR_ID": accessor})
         output = page.run("history", trusted_server)
-        assert "web-keys" in output
+        assert re.search(r"policy.* web\b", output)
         assert enrolled_names(output) == ["s1", "s2"]
         page.run("set-config", trusted_server)
         page.run("rotate", trusted_server)

@@ -1,7 +1,6 @@
 """The guides for everyday changes work as they are printed, and harm nothing else in a cluster that is in use."""
 
 import json
-import re
 import threading
 from contextlib import contextmanager
 
@@ -142,9 +141,6 @@ def follow_daily_work_guide(cluster):
         page.run("-disable -node web3 -service web", node)
         page.run("-id web", node)
         page.run("-show jobs/report", node)
-        cluster.servers[0].write("web.hcl", re.search(r"```hcl\n(.*?)```", page.text, re.DOTALL)[1])
-        page.run("@web.hcl")
-        page.run("-policy-name web")
         with reading_a_key(cluster):
             page.run("-log-level debug", stop_after_s=STREAM_S)
 

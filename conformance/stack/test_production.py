@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 
 from conformance.alerts import FILL_QUOTA, RECEIVER_PROGRAM, SMALL_QUOTA, receiver_urls, wait_for_message
-from conformance.stack.enrolled import ADMIN_TOKEN
+from conformance.stack.enrolled import ADMIN_TOKEN, create_web_token
 from conformance.stack.recipes import complete_recipe
 from tests.support.programs import program
 from tests.support.waiting import wait_for
@@ -40,7 +40,7 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
 
     with complete_recipe("production") as page:
         start_cluster(page, servers, client)
-        page.run("> web.token", first)
+        create_web_token(first)
         page.run("services register", client)
 
         page.write("/etc/pyconsul.d/notifications.hcl", *servers, fill=receiver_urls(outside.address))

@@ -1,6 +1,7 @@
-"""A stand-in for the service that the applications depend on."""
+"""A stand-in for the service that the applications depend on, and their token."""
 
 import threading
+from pathlib import Path
 from wsgiref.simple_server import make_server
 
 import pytest
@@ -18,3 +19,11 @@ def pricing(consul):
         threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
         yield consul.service("pricing", port=server.server_port)
         server.shutdown()
+
+
+@pytest.fixture
+def web_env(consul, consul_env, monkeypatch):
+    """Give the application a token that has only its production policy."""
+    consul.client.acl.create_policy("web", Path(__file__).with_name("web.hcl").read_text())
+    token = consul.client.acl.create_token(policies=["web"])
+    monkeypatch.setenv("CONSUL_HTTP_TOKEN", token.secret)

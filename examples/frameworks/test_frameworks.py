@@ -15,6 +15,9 @@ import pytest
 
 from pyconsul_agent import Consul
 
+TOKENS = {"initial_management": "root", "agent": "root"}
+pytestmark = pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", "tokens": TOKENS})
+
 PATIENCE_S = 90
 SERVERS = [
     "uvicorn with_fastapi:application --host {host} --port {port}",
@@ -37,7 +40,7 @@ async def first_answer(client, server):
 
 
 @pytest.mark.parametrize("command", SERVERS)
-async def test_it_is_in_the_catalog_while_it_runs(command, consul, consul_env, tmp_path):
+async def test_it_is_in_the_catalog_while_it_runs(command, consul, web_env, tmp_path):
     await consul.kv.put("web/color", "blue")
     with socket.create_server((consul.http.host, 0)) as free:
         host, port = free.getsockname()

@@ -5,9 +5,12 @@ from with_django import live_settings, service
 
 django.setup()
 
+TOKENS = {"initial_management": "root", "agent": "root"}
+pytestmark = pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", "tokens": TOKENS})
+
 
 @pytest.fixture
-def client(consul_env):
+def client(web_env):
     with service.running(), live_settings():
         yield Client()
 
@@ -40,6 +43,6 @@ def test_the_service_is_registered(client, consul):
 
 
 @pytest.mark.parametrize("color", ["red", "green"])
-def test_a_view_needs_no_running_service(consul, consul_env, color):
+def test_a_view_needs_no_running_service(consul, web_env, color):
     consul.kv.put("web/color", color)
     assert Client().get("/").json() == {"color": color}

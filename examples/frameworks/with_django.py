@@ -34,15 +34,19 @@ def color(request):
     return JsonResponse({"color": live_settings().value.color})
 
 
-def price(request):
+def fetch_price():
     with requests.Session() as session:
         session.mount("http://", service.sync_consul.requests_adapter())
-        try:
-            response = session.get(PRICING_URL, timeout=5)
-            response.raise_for_status()
-        except requests.RequestException:
-            return JsonResponse({"detail": "pricing is unavailable"}, status=503)
-    return JsonResponse(response.json())
+        response = session.get(PRICING_URL, timeout=5)
+    response.raise_for_status()
+    return response.json()
+
+
+def price(request):
+    try:
+        return JsonResponse(fetch_price())
+    except requests.RequestException:
+        return JsonResponse({"detail": "pricing is unavailable"}, status=503)
 
 
 urlpatterns = [path("", color), path("price", price)]

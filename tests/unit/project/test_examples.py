@@ -64,6 +64,11 @@ def test_pytest_guide_shows_the_fastapi_suite():
     assert f"```python\n{suite}```" in (ROOT / "docs" / "guides" / "pytest.md").read_text()
 
 
+def test_application_guide_shows_the_tested_policy():
+    policy = (EXAMPLES / "frameworks" / "web.hcl").read_text()
+    assert f"```hcl\n{policy}```" in (ROOT / "docs" / "guides" / "python-production.md").read_text()
+
+
 def test_example_unit_starts_agent():
     unit = (EXAMPLES / "systemd" / "pyconsul.service").read_text()
     command = re.search(r"^ExecStart=(.+)$", unit, flags=re.MULTILINE)[1].split()

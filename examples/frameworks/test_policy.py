@@ -1,0 +1,23 @@
+"""Tests that web.hcl allows the worker's task and the election, and nothing of another application."""
+
+import pytest
+from with_celery import report
+
+from pyconsul_agent import PermissionDenied, sync
+
+TOKENS = {"initial_management": "root", "agent": "root"}
+pytestmark = pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", "tokens": TOKENS})
+
+
+def test_the_task_runs(web_env, pricing):
+    assert report() == "white costs 12"
+
+
+def test_beat_is_elected(web_env):
+    with sync.Consul() as client, client.election("beat") as election:
+        assert election.wait_elected(timeout=30)
+
+
+def test_other_keys_are_denied(web_env):
+    with sync.Consul() as client, pytest.raises(PermissionDenied):
+        client.kv.put("billing/limit", "0")
