@@ -45,8 +45,7 @@ def bundle_script(entry: str, read: FileReader) -> str:
     return {b};
     })();
     const {} = (() => {
-    const c=b;
-    c();
+    const c=b;c();
     return {};
     })();
     """
@@ -94,8 +93,8 @@ def _declare_aliases(imports: str, exports: Exports) -> str:
 
 
 def _strip_needless_newline(line: str) -> str:
-    """Remove the line break from a line that ends inside a list, unless it might terminate a comment."""
-    return line[:-1] if line.endswith((",\n", "(\n", "[\n")) and "//" not in line else line
+    """Remove the line break after a separator or an opening bracket, unless it might terminate a comment."""
+    return line[:-1] if line.endswith((",\n", "(\n", "[\n", "{\n", ";\n")) and "//" not in line else line
 
 
 def _without_comments(text: str) -> str:

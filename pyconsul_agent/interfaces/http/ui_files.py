@@ -137,7 +137,7 @@ def built_in_files() -> dict[str, File]:
     for name, text in texts.items():
         body = text.encode()
         files_by_name[name] = File(
-            body, gzip.compress(body, 6, mtime=0), _content_type_of(name), sha256(body).hexdigest()[:16]
+            body, gzip.compress(body, 9, mtime=0), _content_type_of(name), sha256(body).hexdigest()[:16]
         )
     return files_by_name
 

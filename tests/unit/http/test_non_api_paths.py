@@ -88,7 +88,7 @@ def test_assets_have_content_type_and_optional_gzip():
 
 def test_bundler_minifies_script_but_rejects_multiline_template_strings():
     source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
-    assert "function f(x) {\nreturn `  ${x}`;\n}" in ui_bundle.bundle_script("a.js", lambda path: source)
+    assert "function f(x) {return `  ${x}`;}" in ui_bundle.bundle_script("a.js", lambda path: source)
     with pytest.raises(ValueError, match="cannot bundle unsupported syntax: const a = `one"):
         ui_bundle.bundle_script("a.js", lambda path: "const a = `one\n  two`;")
 
