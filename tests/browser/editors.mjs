@@ -79,7 +79,7 @@ export function testEditor(
       await input.fill("kept");
       await reopen();
       assert.equal(await input.inputValue(), "kept");
-      await button(page, "Discard them").click();
+      await button(page, /^Discard/).click();
     }
 
     // It is changed during an edit. The page is hidden, so only the save can find that out.

@@ -65,6 +65,8 @@ export function entryPanel(page, key) {
   const expiry = watchExpiry(own, key);
   own.onStop(source.listen(() => expiry.hurry()));
   const draft = pageDraft(`key/${key}`, keyEditor(key), page.redraw);
+  // The key tree marks its drafts, and this form has its own button to discard one.
+  draft.isRestored = false;
   const storedOf = memo((entries, ExpireAfter) => entries && { entry: entries[0], ExpireAfter });
   /** @type {{ id: string, holder: import("../core/live.js").Live } | null} */
   let lock = null;
