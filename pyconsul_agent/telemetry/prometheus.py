@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES
 
 Labels = tuple[tuple[str, str], ...]
+CACHED_NAMES_MAX = 2048
+CACHED_LABELS_MAX = 8192
 EXPONENT_MIN, EXPONENT_END = -4, 6
 """The range of decimal exponents outside which Go switches to scientific notation."""
 PROCESS_METRICS = {
@@ -31,6 +34,7 @@ class Family(MutableRecord):
     lines: list[str] = field(default_factory=list)
 
 
+@lru_cache(maxsize=CACHED_NAMES_MAX)
 def sanitize_name(name: str) -> str:
     """Replace invalid characters in a name or label with `_`. Colons are kept, as in Consul."""
     sanitized_name = "".join(c if c.isascii() and (c.isalnum() or c in "_:") else "_" for c in name)
@@ -39,7 +43,7 @@ def sanitize_name(name: str) -> str:
 
 def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str:
     """Return a sample line such as `name{label="text"} 1`."""
-    return f"{name}{suffix}{_label_block(_render_labels(labels))} {format_go_number(value)}"
+    return f"{name}{suffix}{_series_labels(labels)} {format_go_number(value)}"
 
 
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
@@ -77,6 +81,11 @@ def _render_family(name: str, family: Family) -> str:
     return f"# HELP {name} {help_text}\n# TYPE {name} {family.kind}\n" + "".join(f"{line}\n" for line in lines)
 
 
+@lru_cache(maxsize=CACHED_LABELS_MAX)
+def _series_labels(labels: Labels) -> str:
+    return _label_block(_render_labels(labels))
+
+
 def _render_labels(labels: Labels) -> list[str]:
     return [f'{sanitize_name(label)}="{_escape_label_value(value)}"' for label, value in labels]
 
@@ -97,15 +106,14 @@ def format_go_number(value: float) -> str:
         return "+Inf" if value > 0 else "-Inf"
     if not value:
         return "0"
+    if 10**EXPONENT_MIN <= abs(value) < 10**EXPONENT_END:
+        return repr(float(value)).removesuffix(".0")
     from decimal import Decimal  # imported lazily: it is rarely needed and costs 0.3 MiB
 
     sign, digits, power = Decimal(repr(float(value))).normalize().as_tuple()
     assert isinstance(power, int)
     exponent = len(digits) + power - 1
     digit_text = "".join(map(str, digits))
-    if EXPONENT_MIN <= exponent < EXPONENT_END:
-        body = f"{Decimal((0, digits, power)):f}"
-    else:
-        mantissa = digit_text if len(digit_text) == 1 else f"{digit_text[0]}.{digit_text[1:]}"
-        body = f"{mantissa}e{'-' if exponent < 0 else '+'}{abs(exponent):02d}"
+    mantissa = digit_text if len(digit_text) == 1 else f"{digit_text[0]}.{digit_text[1:]}"
+    body = f"{mantissa}e{'-' if exponent < 0 else '+'}{abs(exponent):02d}"
     return f"-{body}" if sign else body
