@@ -328,7 +328,7 @@ class Feeds:
         """Provide an up-to-date feed and a reader positioned at its end. Raises TooManyFeeds."""
         if self._acl_watcher is None and authorizer is not MANAGE_ALL:
             watch = WatchSet()
-            for table in acl.AUTHORIZATION_TABLES:
+            for table in (acl.POLICIES, acl.ROLES):  # each subscription watches its own token
                 watch.table(table)
             self._acl_watcher = self._store.watchers.register(watch, self._wake_readers)
         key = (topic, name, authorizer, peer)

@@ -6,8 +6,8 @@ for events are in docs/internals/rpc.md#grpc-subscribe.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable, Iterator
+from contextlib import aclosing, contextmanager
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, TokenResolver, effective_secret
@@ -17,8 +17,11 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import Send
 from pyconsul_agent.server.feeds import Feed, Feeds, Interrupted, Reader, TooManyFeeds
 from pyconsul_agent.server.write_gate import RESTORING_ERROR
+from pyconsul_agent.state.acl import TOKENS
+from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.rights import permission_basis
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.subscribe import SubscribeRequest, Topic
 from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.subscribe import (
@@ -78,12 +81,26 @@ class Subscriptions:
         except RPCError as error:
             raise GRPCError(Status.UNKNOWN, str(error)) from None
         try:
-            with self._feeds.read(topic, request.key, authorizer, request.peer_name) as (feed, reader):
+            with (
+                self._feeds.read(topic, request.key, authorizer, request.peer_name) as (feed, reader),
+                self._watching_token(request.token, reader),
+            ):
                 await self._stream_events(request, feed, reader, send)
         except (Interrupted, PermissionRevoked):
             raise GRPCError(Status.ABORTED, STATE_REPLACED_ERROR) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None
+
+    @contextmanager
+    def _watching_token(self, secret: str, reader: Reader) -> Iterator[None]:
+        """Wake a reader when its token is changed or deleted, so that it checks its permissions at once."""
+        watch = WatchSet()
+        watch.row(TOKENS, exact_key(effective_secret(secret)))
+        registration = self._store.watchers.register_task(watch, reader.changed.set)
+        try:
+            yield
+        finally:
+            self._store.watchers.unregister(registration)
 
     async def _stream_events(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
         # A position from before the token's last change was read with other permissions, and cannot be resumed.

@@ -110,6 +110,8 @@ class WatchRegistry:
         self._journals: dict[int, list[Changes]] = {}
         """For each open `journal`, the commits since it was opened, in order."""
         self._task_tokens: set[int] = set()
+        self._waking_changes: Changes | None = None
+        """The commit whose watchers are being woken."""
 
     def __bool__(self) -> bool:
         return bool(self._watchers or self._journals)
@@ -141,6 +143,20 @@ class WatchRegistry:
         token = self._add(watch, wake)
         self._task_tokens.add(token)
         return token
+
+    def register_for_keys(self, table: str, on_change: Callable[[list[bytes] | None], None]) -> int:
+        """Register a task that is told which keys of a table have changed. It gets None if that may be any of them."""
+
+        def wake() -> None:
+            changes = self._waking_changes
+            if changes is None or changes.cleared:
+                on_change(None)
+            else:
+                on_change([key for name, key in changes.touched if name == table])
+
+        watch = WatchSet()
+        watch.table(table)
+        return self.register_task(watch, wake)
 
     def _add(self, watch: WatchSet, wake: Callable[[], None]) -> int:
         token = self._next_token
@@ -200,16 +216,18 @@ class WatchRegistry:
             journal.append(changes)
         for changed_key in changes.touched:  # most commits affect no watcher
             if changed_key in self._rows or self._prefix_length_counts.get(changed_key[0]) or changes.cleared:
-                self._wake_watchers(self.match(changes.touched, changes.cleared))
+                self._wake_watchers(self.match(changes.touched, changes.cleared), changes)
                 return
 
     def wake_all(self) -> None:
         """Wake all reads, as after the whole store was replaced."""
-        self._wake_watchers(sorted(self._watchers))
+        self._wake_watchers(sorted(self._watchers), None)
 
-    def _wake_watchers(self, tokens: list[int]) -> None:
+    def _wake_watchers(self, tokens: list[int], changes: Changes | None) -> None:
+        self._waking_changes = changes
         for token in tokens:
             self._watchers[token][2]()
+        self._waking_changes = None
 
 
 _NO_TOKENS: frozenset[int] = frozenset()

@@ -1,7 +1,7 @@
 """Resolves ACL tokens on a server: from its own tables, or through the primary datacenter if it stores no tokens.
 
-Results are cached by secret until an ACL table changes, so a known token costs one dict lookup. The tables lag behind
-in two cases: after a start (`startup`), and briefly after each commit (`catch_up`).
+Results are cached by secret until that token or any policy or role changes, so a known token costs one dict lookup. The
+tables lag behind in two cases: after a start (`startup`), and briefly after each commit (`catch_up`).
 """
 
 from __future__ import annotations
@@ -46,7 +46,6 @@ NOT_BOOTSTRAPPED_ERROR = (
 )
 SET_UP_POLL_S = 0.05
 CACHED_TOKENS_MAX = 32_768
-"""The maximum number of cached tokens. The whole cache is cleared when it overflows."""
 
 T = TypeVar("T")
 
@@ -118,14 +117,26 @@ class ServerTokens:
         """The resolved tokens by secret, each with its expiration time in nanoseconds since 1970."""
         self._rights_basis_cache = BoundedCache[str, PermissionBasis](CACHED_TOKENS_MAX)
         watch = WatchSet()
-        for table in acl.AUTHORIZATION_TABLES:
+        for table in (acl.POLICIES, acl.ROLES):
             watch.table(table)
         store.watchers.register(watch, self._clear_cache)
+        store.watchers.register_for_keys(acl.TOKENS, self._forget_tokens)
         self._watch = TokenWatch(self, log)
 
     def _clear_cache(self) -> None:
         self._token_cache.clear()
         self._rights_basis_cache.clear()
+
+    def _forget_tokens(self, keys: list[bytes] | None) -> None:
+        """Drop only the tokens that have changed, because a scheduler writes one for each task."""
+        # The anonymous token is also cached under the empty secret, and several strings can encode to a non-ASCII key.
+        if keys is None or any(key == exact_key(ANONYMOUS) or not key.isascii() for key in keys):
+            self._clear_cache()
+            return
+        for key in keys:
+            secret = key.decode()
+            self._token_cache.pop(secret, None)
+            self._rights_basis_cache.pop(secret, None)
 
     def basis(self, secret: str) -> PermissionBasis:
         """Return the state on which a secret's permissions depend."""
