@@ -6,6 +6,7 @@ Such a server may hang, send bad data or redirect, so time and size are bounded 
 from __future__ import annotations
 
 import json
+import ssl
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent import patterns
@@ -14,7 +15,7 @@ from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
 from pyconsul_agent.env.pem import read_ca_certificates
 from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
-from pyconsul_agent.errors import NetError
+from pyconsul_agent.errors import ConnectionLost, DialError, NetError, NetTimeout, ProviderDown
 
 USER_AGENT = "pyconsul"
 """The User-Agent header. Common firewall rules, such as those on AWS, reject requests that lack one."""
@@ -42,7 +43,8 @@ class ProviderClient:
             method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True
         )
         if status not in (200, 201):
-            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(response_body)}")
+            kind = ProviderDown if status >= 500 else NetError
+            raise kind(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(response_body)}")
         return response_body
 
     async def request(
@@ -57,13 +59,26 @@ class ProviderClient:
         try:
             response = await self._make_client(tls).ask(request, response_body, timeout_s=REQUEST_TIMEOUT_S)
         except NetError as error:
-            raise NetError(_URL_CREDENTIALS.sub("", str(error))) from None
+            kind = ProviderDown if _is_outage(error) else NetError
+            raise kind(_URL_CREDENTIALS.sub("", str(error))) from None
         problem = response.problem
+        kind = ProviderDown
         if response_body.total > REPLY_BYTES_MAX:
             problem = f"the response is larger than {REPLY_BYTES_MAX} bytes"
+            kind = NetError
         if problem and response.status < 300:
-            raise NetError(f"{_URL_CREDENTIALS.sub('', url)}: {problem}")
+            raise kind(f"{_URL_CREDENTIALS.sub('', url)}: {problem}")
         return response.status, response_body.data
+
+
+def _is_outage(error: NetError) -> bool:
+    """Return whether the server did not respond. One that presents an untrusted certificate has responded."""
+    cause: BaseException | None = error
+    while cause is not None:
+        if isinstance(cause, ssl.SSLCertVerificationError):
+            return False
+        cause = cause.__cause__
+    return isinstance(error, DialError | ConnectionLost | NetTimeout)
 
 
 def error_reason(response_body: bytes) -> str:
