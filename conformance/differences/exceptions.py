@@ -459,6 +459,7 @@ EXCEPTIONS = [
         PAGE,
         "A check's `ServiceTags` in the catalog are a copy from its last write",
         Case(r"^state: SYNCED:health/state \.ServiceTags( rows)?$", "/check/register", local.was_redefined),
+        Case(r"^state: SYNCED:health/state \.ServiceTags( rows)?$", "^PUT|^RELOAD", local.has_current_tags),
     ),
     DocumentedDifference(
         PAGE,

@@ -125,3 +125,11 @@ def applies_edited_tags(found: Difference, steps: Steps) -> bool:
     ]
     current = (ours.get("ServiceTags") or ours.get("Tags") or [], True)
     return definitions[-1] == current and any(definition != current for definition in definitions)
+
+
+def has_current_tags(found: Difference, steps: Steps) -> bool:
+    """Our check has the tags of its service's latest definition, and Consul's has those of an earlier one."""
+    ours, real = found.rows
+    services = [service for step in steps for service in _defined_services(step)]
+    tags = [service.get("tags", []) for service in services if service["name"] == ours["ServiceID"]]
+    return ours["ServiceTags"] == tags[-1] and real["ServiceTags"] in tags
