@@ -479,7 +479,8 @@ class Cache:
         except ConsulError as error:
             if entry.valid and entry.lost_contact_at is None and not isinstance(error, UnknownToken):
                 self._log.warn("Cannot refresh a cached response", kind=kind.name, error=str(error))
-            self._table.record_failure(entry, error, self._clock.monotonic())
+            # The traceback refers to the entry, which would then outlive its eviction.
+            self._table.record_failure(entry, error.with_traceback(None), self._clock.monotonic())
         else:
             index = reply.index if isinstance(reply, QueryMeta) else 1
             self._remove_slots(self._table.store_value(entry, reply, index, self._clock.monotonic()))

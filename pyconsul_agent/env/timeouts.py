@@ -34,6 +34,7 @@ class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking on
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         await super().__aexit__(kind, error, traceback)
+        self._task = None  # a cancelled task keeps its traceback, whose frames may refer to this timeout
         if self.expired() and kind is asyncio.CancelledError and _cancellation_count() <= self._initial_cancel_count:
             raise TimeoutError from error
 

@@ -133,6 +133,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             self._end_handshake(exc or ConnectionResetError(HANDSHAKE_EOF_MESSAGE))
         elif was_open:
             self._upper_protocol.connection_lost(exc)
+        self._upper_protocol = asyncio.Protocol()  # the real one refers to this layer, which holds OpenSSL's buffers
 
     def pause_writing(self) -> None:
         if self._open:

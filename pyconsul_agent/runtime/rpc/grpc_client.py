@@ -304,6 +304,7 @@ class _Connection:
     async def end(self, call: _Call) -> None:
         """Release a call, and cancel it if it is still running."""
         self._calls.pop(call.number, None)
+        call.error = None  # its traceback refers to the call
         if self.http.closed:
             return
         self.http.credit(call.number, call.withheld)

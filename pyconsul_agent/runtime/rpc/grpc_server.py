@@ -253,6 +253,7 @@ class _Connection:
         self._http.credit(number, call.received)
         if call.task is not None:
             call.task.cancel()
+            call.task = None  # the traceback of its cancellation refers to the call
 
     # --- answers ----------------------------------------------------------------------------------------------
 

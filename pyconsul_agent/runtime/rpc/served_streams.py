@@ -130,6 +130,7 @@ class _ServedStream:
 
     def _on_lost(self) -> None:
         job, self._job, self._stream.tap = self._job, None, None
+        self._stream.on_lost = None
         self._session.release_stream(self, job)
 
     async def _serve(self, data: bytes, outcome: bytes | RPCError | None) -> None:
@@ -180,6 +181,7 @@ class _ServedStream:
             log.debug("RPC stream lost", peer=session.name, error=str(error))
             stream.reset()
         self._job = None
+        stream.on_lost = None
         session.release_stream(self)
 
     async def _write(self, data: bytes) -> None:

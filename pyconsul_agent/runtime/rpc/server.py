@@ -204,6 +204,7 @@ class RPCServer:
         if not isinstance(protocol, PortProtocol) or serve_task is None or protocol.is_lost:
             return
         protocol.on_lost = serve_task.cancel
+        del serve_task  # the traceback of its cancellation refers to this frame
         try:
             await self._request_processor.serve_all(service, read, write, peer)
         finally:
