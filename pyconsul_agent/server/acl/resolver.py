@@ -150,7 +150,7 @@ class ServerTokens:
     async def close(self) -> None:
         """Stop watching tokens and looking them up in the primary datacenter."""
         await self._watch.close()
-        await self._startup.close()
+        self._startup.close()
         await self._catch_up.close()
         if self._primary is not None:
             await self._primary.tokens.close()

@@ -7,13 +7,13 @@ replay. If no leader appears, the old tables are used after all, because operato
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
 
 from pyconsul_agent.acl.resolved import ResolvedToken, effective_secret
-from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.senders import end_hold
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.runtime.tokens import LookUp
 from pyconsul_agent.server.core import Core
@@ -35,10 +35,8 @@ class StartupTokens:
         self._ask_leader = ask_leader
         self._leader_has_acls_off = leader_has_acls_off
         self._leader_changed_at = self._now()
-        self._tasks = TaskOwner(self._log)
-        self._polled = Notifier()
-        self._is_polling = False
-        self._waiter_count = 0
+        self._waiters: dict[PendingResult[None], None] = {}
+        self._poll_timer: asyncio.TimerHandle | None = None
         core.raft.on_leader_change(self._on_leader_changed)
 
     def _on_leader_changed(self, address: str, server_id: str) -> None:
@@ -52,7 +50,7 @@ class StartupTokens:
     @property
     def is_needed(self) -> bool:
         """Whether secrets must go to `resolve`. That lasts until its waiters resume, so that none is overtaken."""
-        return self._is_polling or self._expects_newer_tables()
+        return bool(self._waiters) or self._expects_newer_tables()
 
     def _expects_newer_tables(self) -> bool:
         if self.is_over:
@@ -63,39 +61,47 @@ class StartupTokens:
 
     async def resolve(self, secret: str) -> ResolvedToken | None:
         """Return the leader's verdict, or None once the tables may be used. Raises TokenNotFound or NoLeader."""
-        self._waiter_count += 1
-        if not self._is_polling:
-            self._is_polling = True
-            self._tasks.start(self._poll(), "tokens at startup")
         try:
             async with timeout(WAIT_S_MAX):
                 caller = await self._ask_or_wait(secret)
         except TimeoutError:
             raise NoLeader from None
-        finally:
-            self._waiter_count -= 1
         end_hold()
         return caller
 
-    async def close(self) -> None:
+    def close(self) -> None:
         """Stop watching the replay."""
-        await self._tasks.close()
-
-    async def _poll(self) -> None:
-        while self._waiter_count and self._expects_newer_tables():
-            await sleep(POLL_S)
-            self._polled.notify()
-        self._is_polling = False
-        self._polled.notify()
+        if self._poll_timer is not None:
+            self._poll_timer.cancel()
 
     async def _ask_or_wait(self, secret: str) -> ResolvedToken | None:
-        while self._is_polling:
-            seen_version = self._polled.version
+        while self.is_needed:
             is_follower = bool(self._raft.leader_address) and not self._raft.is_leader
             if is_follower and (caller := await self._try_leader(secret)) is not None:
                 return caller
-            await self._polled.after(seen_version)
+            await self._next_poll()
         return None
+
+    async def _next_poll(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._poll_timer = self._poll_timer or loop.call_later(POLL_S, self._resume_waiters)
+        waiter = PendingResult[None](loop)
+        self._waiters[waiter] = None
+        try:
+            await waiter
+        finally:
+            self._waiters.pop(waiter, None)
+
+    def _resume_waiters(self) -> None:
+        """Resume the waiting requests inside this callback, so that writes start in the order of their arrival.
+
+        This server cannot see that the sender of a forwarded write has given up and written again. If the waiters
+        resumed in a later callback, the newer write could arrive in between, and the older one would then undo it.
+        """
+        self._poll_timer = None
+        waiters, self._waiters = self._waiters, {}
+        for waiter in waiters:
+            waiter.set(None)
 
     async def _try_leader(self, secret: str) -> ResolvedToken | None:
         """Return None if the leader cannot tell now. Raises TokenNotFound."""

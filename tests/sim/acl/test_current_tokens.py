@@ -6,6 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
+from pyconsul_agent.env import inline
+from pyconsul_agent.server.acl.startup import POLL_S
 from pyconsul_agent.server.catch_up import CatchUp
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.support.acl_cluster import API, ROOT, rule, simulate
@@ -95,6 +97,33 @@ def test_ttl_check_outlasts_the_wait_for_its_token_only_if_it_gets_updates(role,
                 with suppress(NoAnswer):
                     await api.ask("PUT /v1/agent/check/pass/alive", timeout_s=timeout_s)
         assert [line.split()[-1] for line in site.log if "now critical" in line] == ["check=dead"]
+
+    simulate(scenario)
+
+
+def test_replaying_leader_starts_writes_in_the_order_of_their_arrival():
+    async def scenario(site):
+        server = await site.server()
+        await outdate_snapshot(server, server)
+        loop = site.world.loop
+        started = []
+
+        async def write(number):
+            await server.node.server.tokens.resolve(ROOT)
+            started.append(number)
+
+        async def arrive_around_each_poll():
+            for number in range(0, 600, 6):
+                await asyncio.sleep(POLL_S)
+                for offset in range(6):
+                    loop.call_soon(inline.start, loop, write(number + offset))
+                    await asyncio.sleep(0)
+            await asyncio.sleep(1)
+
+        with slow_replay():
+            await restart(site, server, is_planned=True)
+            await server.node.process.call(arrive_around_each_poll)
+        assert started == list(range(600))
 
     simulate(scenario)
 
