@@ -130,6 +130,7 @@ SCRIPTS = {
     "trap-then-wait": FORWARDING + "while kill -0 $pid; do wait $pid; done",
     "postponed-trap": f"trap 'echo bye' TERM; {AGENT}; echo ended",
     "trap-behind-sleep": f"{AGENT} & trap 'kill $!; wait; exit' TERM; while kill -0 $!; do sleep 3; done",
+    "trap-beside-a-loop": f"while :; do sleep 0.5; done & trap exit TERM; {AGENT}; echo ended",
     "trap-that-only-waits": f"trap wait TERM; {AGENT} & wait",
     "other-user": "exec docker-entrypoint.sh agent -bind=127.0.0.1",
 }
