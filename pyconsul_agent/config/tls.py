@@ -55,6 +55,12 @@ def resolve_tls_options(options: Options) -> Options:
             )
             auto_encrypt = replace(options.auto_encrypt, allow_tls=False)
             options = replace(options, auto_encrypt=auto_encrypt, warnings=(*options.warnings, warning))
+        elif not rpc_tls.verify_incoming:
+            warning = (
+                "auto_encrypt.allow_tls issues certificates, but this server does not require them: set "
+                "tls.internal_rpc.verify_incoming once all agents use TLS"
+            )
+            options = replace(options, warnings=(*options.warnings, warning))
         options = replace(options, connect=replace(options.connect, enabled=True))
     # On an enrolled agent, a port without a certificate file gets its CA from enrollment.
     if not options.enrolled:

@@ -47,6 +47,10 @@ RAFT_HEARTBEAT_S, RAFT_ELECTION_S, RAFT_LEASE_S = 1.0, 1.0, 0.5
 DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 
 BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
+OPEN_SCRIPT_CHECKS_WARNING = (
+    "enable_script_checks without ACLs is DANGEROUS: anyone who can reach the HTTP API can run programs on this "
+    "machine. Use enable_local_script_checks instead, enable ACLs, or set http_config.allow_write_http_from"
+)
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 
 ALLOWED_VALUES_BY_KEY = {
@@ -81,6 +85,8 @@ def validate(options: Options, interfaces: Sequence[InterfaceAddress], hostname:
     options = _validate_bootstrap(options)
     _validate_numbers(options)
     _validate_security(options)
+    if options.enable_script_checks and not options.acl.enabled and not options.http_config.allow_write_http_from:
+        options = _with_warning(options, OPEN_SCRIPT_CHECKS_WARNING)
     options = resolve_tls_options(options)
     _validate_definitions(options)
     _validate_notifications(options)
@@ -289,7 +295,10 @@ def _resolve_addresses(options: Options, interfaces: Sequence[InterfaceAddress])
     )
     if advertise_wan in ANY_ADDRESSES:
         raise ConfigError("Advertise WAN address cannot be 0.0.0.0, :: or [::]", keys=ADVERTISE_WAN_KEYS)
-    client = listeners("client_addr", options.client_addr, ("127.0.0.1",))
+    client = listeners("client_addr", options.client_addr, ())
+    if not client:  # compat: Consul then opens no client ports
+        client = ("127.0.0.1",)
+        expander.warnings.append("client_addr has no address, so 127.0.0.1 is used: to close a port, set it to -1")
     address_options = options.addresses
     resolved_addresses = Resolved(
         bind=bind_address,

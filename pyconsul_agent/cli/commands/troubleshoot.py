@@ -7,6 +7,7 @@ only the command can run: it dials the configured join addresses, and reads the 
 from __future__ import annotations
 
 import dataclasses
+import ipaddress
 import json
 import math
 import socket
@@ -58,6 +59,7 @@ RATE_LIMIT_RETRY_S = 3.0
 PAUSE_S = 0.25
 PROMOTION_WAIT_S = 25.0
 """The time within which new servers become voters by default, and the leader reports it."""
+TCP_SCHEME = "tcp://"
 UDP_SCHEME = "udp://"
 OTHER_AGENT_ADVICE = (
     "Applications at this address are refused too. Run `troubleshoot` on another machine to see this agent's findings"
@@ -66,6 +68,10 @@ NON_GOSSIP_PORTS = {"8300": "RPC", "8500": "HTTP", "8501": "HTTPS", "8600": "DNS
 ACL_ADVICE = (
     "use a token with agent:read and node:read (-token-file, CONSUL_HTTP_TOKEN); "
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
+)
+OPEN_SCRIPTS_ACTION = (
+    "Replace enable_script_checks with enable_local_script_checks, enable ACLs, or set "
+    "http_config.allow_write_http_from. Then restart the agent."
 )
 UNIT_CYCLE_ACTION = (
     "Run `pyconsul install` with your flags again. If that does not help, "
@@ -111,6 +117,8 @@ class AgentObservations(Record):
     presented_versions: Mapping[str, str] = field(default_factory=dict)
     """The Consul version that each live pyconsul agent presents."""
     live_servers: int = 0
+    open_script_addresses: Sequence[str] = ()
+    """The addresses at which other machines can register script checks without a token."""
 
 
 def find_faults(observations: AgentObservations) -> list[str]:
@@ -271,8 +279,18 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
         findings=diagnosis.get("Findings"),
         releases={member["Name"]: _describe_release(member.get("Tags") or {}) for member in alive_members},
         presented_versions=_presented_versions(alive_members),
+        open_script_addresses=_open_script_addresses(debug_config),
         live_servers=sum((member.get("Tags") or {}).get("role") == "consul" for member in alive_members),
     )
+
+
+def _open_script_addresses(debug_config: Row) -> list[str]:
+    is_restricted = debug_config.get("ACLsEnabled") or debug_config.get("AllowWriteHTTPFrom")
+    if is_restricted or not debug_config.get("EnableRemoteScriptChecks"):
+        return []
+    urls = [*(debug_config.get("HTTPAddrs") or ()), *(debug_config.get("HTTPSAddrs") or ())]
+    addresses = [url.removeprefix(TCP_SCHEME) for url in urls if url.startswith(TCP_SCHEME)]
+    return [address for address in addresses if not ipaddress.ip_address(split(address, 0)[0]).is_loopback]
 
 
 def _is_cut_off(name: str, diagnosis: Row) -> bool:
@@ -527,8 +545,19 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         outcome = replace(
             outcome, findings=[*outcome.findings, _make_finding("dns-failing", WARNING, observations.name, summary)]
         )
-    outcome = replace(outcome, findings=[*outcome.findings, *_check_unit_order(context)])
+    outcome = replace(
+        outcome, findings=[*outcome.findings, *_check_open_scripts(outcome.seen), *_check_unit_order(context)]
+    )
     return (_print_json if output_format == "json" else print_outcome)(context, outcome)
+
+
+def _check_open_scripts(observations: AgentObservations | None) -> list[Mapping[str, str]]:
+    """Return a finding if other machines can run programs through the agent's script checks."""
+    if observations is None or not observations.open_script_addresses:
+        return []
+    addresses = ", ".join(observations.open_script_addresses)
+    summary = f"Script checks are enabled without ACLs: any API client of {addresses} can run programs on this node."
+    return [_make_finding("script-checks-open", WARNING, observations.name, summary, OPEN_SCRIPTS_ACTION)]
 
 
 def _check_unit_order(context: Context) -> list[Mapping[str, str]]:

@@ -485,3 +485,21 @@ def test_wait_flag_waits_briefly_for_what_is_not_observed(monkeypatch, observed_
 
     code, _, _, _ = run_command(["troubleshoot", "-wait=60s"], answer)
     assert (code, len(pauses)) == (0, waited_s)
+
+
+@pytest.mark.parametrize(
+    ("settings", "is_open"),
+    [
+        ({}, True),
+        ({"HTTPSAddrs": [], "HTTPAddrs": ["tcp://10.0.0.1:8500"]}, True),
+        ({"HTTPSAddrs": ["tcp://127.0.0.1:8501", "tcp://[::1]:8501", "unix:///run/api.sock"]}, False),
+        ({"EnableRemoteScriptChecks": False}, False),
+        ({"ACLsEnabled": True}, False),
+        ({"AllowWriteHTTPFrom": ["127.0.0.0/8"]}, False),
+    ],
+)
+def test_script_checks_that_other_machines_can_register_are_a_warning(settings, is_open):
+    config = {"EnableRemoteScriptChecks": True, "HTTPSAddrs": ["tcp://[::]:8501"], **settings}
+    responses = IN_CLUSTER | {"/v1/agent/self": SELF | {"DebugConfig": config}}
+    code, out, err, _ = run_command(["troubleshoot"], agent(responses))
+    assert (code, "warning: a: script-checks-open" in err, "all is well" in out) == (0, is_open, not is_open)
