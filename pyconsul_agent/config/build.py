@@ -65,6 +65,7 @@ ENTERPRISE_KEYS = {
     "locality",
     "reporting",
     "global_registry",
+    "limits.http_max_request_body_size",
 }
 
 REMOVED_KEYS = {
@@ -91,6 +92,7 @@ NO_EFFECT_KEYS = {
     "performance.grpc_keepalive_interval",
     "performance.grpc_keepalive_timeout",
     "feature_gates",
+    "limits.grpc_max_conns_per_client",
     "experiments",
     "cloud",
     "raft_logstore",

@@ -66,6 +66,8 @@ def _other_spellings(options: Options) -> Iterator[Fallback]:
     for key in NETWORK_LISTS:
         if networks := attrgetter(key)(options):
             yield Fallback(key, tuple(network.strip() for network in networks))
+    if "" in options.recursors:  # a template with an unset variable leaves this behind
+        yield Fallback("recursors", tuple(filter(None, options.recursors)))
     if options.protocol <= 0:
         yield Fallback("protocol", _DEFAULTS.protocol)
 

@@ -8,7 +8,9 @@ from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.errors import ConfigError
 from tests.support.memory_files import MemoryFiles
+from tests.unit.config.option_table_support import load_options, nest_key
 
 HONORED = [
     ('tls { defaults { tls_min_version = "TLS_AUTO" } }', "tls.https.tls_min_version", "tls12"),
@@ -21,6 +23,9 @@ HONORED = [
     ("performance { raft_multiplier = 1.5 }", "performance.raft_multiplier", 1),
     ('alt_domain = "service"', "alt_domain", "service."),
     ('recursors = ["localhost:5353"]', "recursors", ("127.0.0.1:5353",)),
+    ('recursors = ["", "127.0.0.53"]', "recursors", ("127.0.0.53",)),
+    ('recursors = [""]', "recursors", ()),
+    ('http_config { block_endpoints = [""] }', "http_config.block_endpoints", ("",)),
     ('unix_sockets { user = "nobody-has-this-name" }', "resolved.http", ("127.0.0.1",)),
     ('addresses { dns = "unix://dns.sock" } ports { dns = -1 }', "ports.dns", -1),
     (
@@ -75,3 +80,11 @@ def test_bootstrap_goes_with_expecting_one_server():
 def test_service_may_have_a_fractional_port_and_an_unused_expose_port():
     [service] = start_with('service { name = "web" port = 80.5 proxy { expose { port = 1 } } }').services
     assert service.port == 80
+
+
+@pytest.mark.parametrize(
+    "key", ["serf_lan_allowed_cidrs", "serf_wan_allowed_cidrs", "http_config.allow_write_http_from"]
+)
+def test_empty_network_is_refused_because_an_empty_list_allows_everyone(key):
+    with pytest.raises(ConfigError, match="invalid CIDR"):
+        load_options(nest_key(key, [""]))
