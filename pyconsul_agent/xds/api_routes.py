@@ -116,7 +116,7 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
         rows = [{"match": condition, **UNAVAILABLE}]
         if service.name in chains:
             try:
-                rows = merge_router_routes(condition, _merge_filters(rule, service), _http_routes(chains[service.name]))
+                rows = service_routes(condition, _merge_filters(rule, service), _http_routes(chains[service.name]))
             except ValueError as error:
                 report(f"service {service.name}: {error}")
         weighted_routes.append((max(service.weight, 1), rows))
@@ -125,6 +125,19 @@ def _routes_for_match(rule: HTTPRouteRule, match: HTTPMatch, chains: Chains, rep
     if len(weighted_routes) == 1:
         return weighted_routes[0][1]
     return _as_weighted_clusters(weighted_routes) or _fractional_routes(weighted_routes)
+
+
+def service_routes(match: Document, filters: ServiceRouteDestination, router_rows: list[Document]) -> list[Document]:
+    """Build one service's routes for a match. Raises ValueError if its router cannot be translated.
+
+    Envoy replaces a prefix literally, so rewriting `/v1` to `/` would turn `/v1/count` into `//count`. Such a rewrite
+    first gets routes for `/v1/`, which replace that slash too.
+    """
+    rows = merge_router_routes(match, filters, router_rows)
+    prefix = match.get("prefix")
+    if prefix and not prefix.endswith("/") and filters.prefix_rewrite.endswith("/"):
+        return merge_router_routes({**match, "prefix": f"{prefix}/"}, filters, router_rows) + rows
+    return rows
 
 
 def _http_routes(chain: CompiledDiscoveryChain) -> list[Document]:

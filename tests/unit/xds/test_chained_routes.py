@@ -7,6 +7,7 @@ import pytest
 
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
+from pyconsul_agent.xds.api_routes import service_routes
 from pyconsul_agent.xds.chained_routes import merge_router_routes
 
 PATHS = ["/" + "/".join(parts) for n in range(4) for parts in itertools.product(("a", "b", "ab", "A", ""), repeat=n)]
@@ -111,3 +112,22 @@ def test_router_matches_modified_headers(changes, without, with_header):
         without,
         with_header,
     )
+
+
+@pytest.mark.parametrize(
+    ("rewrite", "path", "expected"),
+    [
+        ("/", "/v1", ("default", "/")),
+        ("/", "/v1/", ("default", "/")),
+        ("/", "/v1/a//b", ("default", "/a//b")),
+        ("/", "/v1/admin", ("special", "/admin")),
+        ("/v2/", "/v1/a", ("default", "/v2/a")),
+        ("/v2", "/v1/a", ("default", "/v2/a")),
+        ("", "/v1/a", ("default", "/v1/a")),
+    ],
+)
+def test_replaced_prefix_is_followed_by_one_slash(rewrite, path, expected):
+    match = {"prefix": "/v1", "headers": [], "query_parameters": []}
+    router = [{"match": {"prefix": "/admin"}, "route": {"cluster": "special"}}, DEFAULT]
+    rows = service_routes(match, ServiceRouteDestination(prefix_rewrite=rewrite), router)
+    assert route_request(rows, path) == expected
