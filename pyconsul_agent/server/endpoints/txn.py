@@ -20,6 +20,7 @@ from pyconsul_agent.server.endpoints.catalog import (
     check_native_port,
     check_node,
     check_service_meta,
+    check_service_name,
     checks_to_delete_first,
     validate_service,
 )
@@ -241,6 +242,7 @@ class Txn(RPCService):
                 op.service.service, newer_wording=self._version_gate.presented.reworded_registration_errors
             )
             if op.service.verb not in DELETE_VERBS:
+                check_service_name(service)
                 check_native_port(self._store, self._version_gate, op.service.node, service)
                 check_service_meta(self._store, op.service.node, service)
             elif blocking := checks_to_delete_first(self._store, self._version_gate, op.service.node, service.id):

@@ -12,6 +12,8 @@ from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
 
 CATALOG = "PUT /v1/catalog/register"
 CONFIG = "PUT /v1/config"
+TXN = "PUT /v1/txn"
+NAS = {"Node": "nas", "Address": "10.9.0.1"}
 AUTOPILOT = "/v1/operator/autopilot/configuration"
 DEFAULT_AND_LATEST = pytest.mark.parametrize("version", ["", "latest"])
 UNLESS_1_10_11 = pytest.mark.parametrize(("version", "is_fixed"), [("", True), ("latest", True), ("1.10.11", False)])
@@ -144,5 +146,34 @@ def test_prepared_query_can_be_written_as_it_was_read(version):
         (query,) = await api.ok(f"GET /v1/query/{created['ID']}")
         await api.ok(f"PUT /v1/query/{created['ID']}", query | {"Name": "shop"})
         assert [row["Name"] for row in await api.ok("GET /v1/query")] == ["shop"]
+
+    simulate(scenario)
+
+
+def test_service_without_a_name_or_with_the_any_address_is_not_stored():
+    async def scenario(site):
+        api = await site.server()
+        for empty_service in ({}, {"ID": "", "Tags": [], "Meta": {}, "Weights": {"Passing": 0}, "Proxy": {}}):
+            await api.ok(CATALOG, {**NAS, "Service": empty_service})
+        for service in ({"Port": 445}, {"Service": "smb", "Address": "[::]"}):
+            assert (await api.ask(CATALOG, {**NAS, "Service": service})).status == 500
+            for verb in ("set", "cas"):
+                operation = {"Service": {"Verb": verb, "Node": "nas", "Service": service}}
+                assert (await api.ask(TXN, [operation])).status == 409
+        assert (await api.ok("GET /v1/catalog/node/nas"))["Services"] == {}
+
+    simulate(scenario)
+
+
+def test_stored_service_without_a_name_is_restored_and_can_be_removed(monkeypatch):
+    async def scenario(site):
+        api = await site.server()
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("pyconsul_agent.server.endpoints.catalog.check_service_name", lambda service: None)
+            await api.ok(CATALOG, {**NAS, "Service": {"Port": 445}})
+        await api.ok("PUT /v1/snapshot", (await api.ask("GET /v1/snapshot")).body)
+        assert "" in await api.ok("GET /v1/catalog/services")
+        await api.ok(TXN, [{"Service": {"Verb": "delete", "Node": "nas", "Service": {}}}])
+        assert (await api.ok("GET /v1/catalog/node/nas"))["Services"] == {}
 
     simulate(scenario)
