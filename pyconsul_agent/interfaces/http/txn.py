@@ -24,7 +24,7 @@ from pyconsul_agent.interfaces.http.params import (
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import GoStruct, wire
+from pyconsul_agent.structs.base import Duration, GoStruct, wire
 from pyconsul_agent.structs.catalog import Weights
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import TXN_APPLY, TXN_READ
@@ -63,6 +63,14 @@ class OpBody(GoStruct):
     node: TxnNodeOp | None = wire("Node", default=None)
     service: TxnServiceOp | None = wire("Service", default=None)
     check: TxnCheckOp | None = wire("Check", default=None)
+
+
+class DurationAliases(GoStruct):
+    """The second names that a transaction accepts for the durations in a check's definition."""
+
+    interval: Duration = wire("IntervalDuration", default=Duration(0))
+    timeout: Duration = wire("TimeoutDuration", default=Duration(0))
+    deregister_after: Duration = wire("DeregisterCriticalServiceAfterDuration", default=Duration(0))
 
 
 class Transactions:
@@ -177,7 +185,31 @@ def _decode_op_bodies(value: Any, max_operations: int) -> list[OpBody]:
     if None in value:
         # compat: Consul crashes on this.
         raise ValueError("an operation is null")
-    return [decode(OpBody, item, snake=False) for item in value]
+    return [_decode_op_body(item) for item in value]
+
+
+def _decode_op_body(value: Any) -> OpBody:
+    body = decode(OpBody, value, snake=False)
+    if body.check is None:
+        return body
+    aliases = decode(DurationAliases, _nested_member(value, "check", "check", "definition"), lenient=True)
+    definition = body.check.check.definition
+    definition = replace(
+        definition,
+        interval=definition.interval or aliases.interval,
+        timeout=definition.timeout or aliases.timeout,
+        deregister_critical_service_after=definition.deregister_critical_service_after or aliases.deregister_after,
+    )
+    check = replace(body.check.check, definition=definition)
+    return replace(body, check=replace(body.check, check=check))
+
+
+def _nested_member(value: Any, *path: str) -> Any:
+    """Return the JSON object at a path of lowercase names, which match in any case, or an empty object."""
+    for name in path:
+        members = {key.lower(): member for key, member in value.items()}
+        value = members.get(name) or {}
+    return value
 
 
 def _convert_kv_op(body: KVBody) -> TxnKVOp:

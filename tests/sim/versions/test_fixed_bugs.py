@@ -177,3 +177,20 @@ def test_stored_service_without_a_name_is_restored_and_can_be_removed(monkeypatc
         assert (await api.ok("GET /v1/catalog/node/nas"))["Services"] == {}
 
     simulate(scenario)
+
+
+def test_transaction_accepts_the_second_names_of_check_durations():
+    async def scenario(site):
+        api = await site.server()
+        await api.ok(CATALOG, NAS)
+
+        async def stored(**definition):
+            check = {"Node": "nas", "Name": "up", "Definition": definition}
+            await api.ok(TXN, [{"Check": {"Verb": "set", "Check": check}}])
+            return (await api.ok("GET /v1/health/node/nas"))[0]["Definition"]
+
+        aliases = {"IntervalDuration": "6s", "timeoutduration": 10**9, "DeregisterCriticalServiceAfterDuration": "9s"}
+        assert await stored(**aliases) == {"Interval": "6s", "Timeout": "1s", "DeregisterCriticalServiceAfter": "9s"}
+        assert (await stored(Interval="7s", **aliases))["Interval"] == "7s"
+
+    simulate(scenario)
