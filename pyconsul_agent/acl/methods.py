@@ -329,3 +329,6 @@ KEY_LIST_POLICY: Mapping[str, Access] = {
     "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
 }
 """Overrides for `ACCESS_BY_METHOD` that apply when `acl.enable_key_list_policy` is set."""
+
+DENIED_PROXY_HEALTH: Mapping[str, Access] = {"Health.ServiceNodes": _INSTANCES_READ.with_view(filter_reply)}
+"""Overrides for `ACCESS_BY_METHOD` that apply with `Presented.denies_unreadable_proxies`."""

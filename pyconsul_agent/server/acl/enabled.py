@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.acl.methods import ACCESS_BY_METHOD, DENIED_PROXY_HEALTH
 from pyconsul_agent.acl.policies import AuthorizerCache
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
@@ -114,8 +115,12 @@ def _make_duties(core: Core, settings: ACLSettings, log: Log) -> ACLDuties:
 
 def _make_guard(core: Core, settings: ACLSettings, tokens: ServerTokens, log: Log) -> Guard:
     presented = core.config.presented
+    access_by_method = ACCESS_BY_METHOD
+    if presented.denies_unreadable_proxies:
+        access_by_method = {**ACCESS_BY_METHOD, **DENIED_PROXY_HEALTH}
     return Guard(
         tokens,
+        methods=access_by_method,
         refused=DenialRecorder(log, core.meters.refused, core.env.clock),
         is_local=tokens.is_local,
         basis=tokens.basis,

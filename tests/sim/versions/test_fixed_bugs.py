@@ -5,9 +5,9 @@ import asyncio
 import pytest
 
 from conformance.dns.replies import packet
-from pyconsul_agent.wire import xds
+from pyconsul_agent.wire import dns, xds
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, web
-from tests.support.acl_cluster import ROOT, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
 
 CATALOG = "PUT /v1/catalog/register"
@@ -192,5 +192,20 @@ def test_transaction_accepts_the_second_names_of_check_durations():
         aliases = {"IntervalDuration": "6s", "timeoutduration": 10**9, "DeregisterCriticalServiceAfterDuration": "9s"}
         assert await stored(**aliases) == {"Interval": "6s", "Timeout": "1s", "DeregisterCriticalServiceAfter": "9s"}
         assert (await stored(Interval="7s", **aliases))["Interval"] == "7s"
+
+    simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        token = await api.token(rule("service_prefix", "web", "write"))
+        for kind in ("connect", "ingress"):
+            response = await api.ask(f"GET /v1/health/{kind}/db", token=token)
+            assert response.status == (403 if version == "latest" else 200)
+            assert await api.ok(f"GET /v1/health/{kind}/web", token=token) == []
+            assert (await api.resolve(packet({"name": f"db.{kind}.consul.", "type": "A"}))).rcode == dns.NXDOMAIN
+        assert await api.ok("GET /v1/health/service/db", token=token) == []
 
     simulate(scenario)
