@@ -562,6 +562,8 @@ class Lookups:
             if record is not None:
                 break
         if record is None:
+            if is_definitive and not self.config.recursors and self.config.presented.unknown_reverse_name_is_nxdomain:
+                return Outcome(NXDOMAIN)
             raise Unanswered(is_definitive=is_definitive)
         outcome = Outcome(NOERROR, AnswerRecords([record], []))
         if query.type == SOA:

@@ -209,3 +209,15 @@ def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
         assert await api.ok("GET /v1/health/service/db", token=token) == []
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("version", "token", "rcode"),
+    [("", ROOT, dns.SERVFAIL), ("latest", ROOT, dns.NXDOMAIN), ("latest", "unknown-token", dns.SERVFAIL)],
+)
+def test_unknown_reverse_name_does_not_exist_if_latest_can_read_the_catalog(version, token, rcode):
+    async def scenario(site):
+        api = await site.server(present_version=version, tokens={"dns": token})
+        assert (await api.resolve(packet({"name": "9.0.9.10.in-addr.arpa.", "type": "PTR"}))).rcode == rcode
+
+    simulate(scenario)
