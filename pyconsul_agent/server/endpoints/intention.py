@@ -289,6 +289,13 @@ class Intentions(StoreService):
     def _upsert_mutation(self, row: Intention) -> IntentionMutation:
         if row.id:
             raise RPCError("ID must be empty when writing an intention by source and destination")
+        if row.meta and self._version_gate.presented.upsert_refuses_intention_meta:
+            # A read shows the config entry's metadata, so a client may send that back.
+            _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
+            if not isinstance(entry, ServiceIntentionsConfigEntry):
+                raise RPCError("Meta must not be specified")
+            if entry.meta != row.meta:
+                raise RPCError("Meta must not be specified, or should be unchanged during an update.")
         value = replace(_to_source_intention(row), legacy_create_time=GoTime(), legacy_update_time=GoTime())
         return IntentionMutation(
             destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name), value=value

@@ -14,6 +14,7 @@ CATALOG = "PUT /v1/catalog/register"
 CONFIG = "PUT /v1/config"
 TXN = "PUT /v1/txn"
 NAS = {"Node": "nas", "Address": "10.9.0.1"}
+UPSERT = "PUT /v1/connect/intentions/exact?source={}&destination={}"
 AUTOPILOT = "/v1/operator/autopilot/configuration"
 DEFAULT_AND_LATEST = pytest.mark.parametrize("version", ["", "latest"])
 UNLESS_1_10_11 = pytest.mark.parametrize(("version", "is_fixed"), [("", True), ("latest", True), ("1.10.11", False)])
@@ -219,5 +220,19 @@ def test_unknown_reverse_name_does_not_exist_if_latest_can_read_the_catalog(vers
     async def scenario(site):
         api = await site.server(present_version=version, tokens={"dns": token})
         assert (await api.resolve(packet({"name": "9.0.9.10.in-addr.arpa.", "type": "PTR"}))).rcode == rcode
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("version", "status"), [("", 200), ("latest", 500)])
+def test_intention_meta_that_would_be_dropped_is_refused_only_by_latest(version, status):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        sources = [{"Name": "web", "Action": "deny"}]
+        await api.ok(CONFIG, {"Kind": "service-intentions", "Name": "db", "Meta": {"team": "a"}, "Sources": sources})
+        await api.ok(UPSERT.format("web", "db"), {"Action": "allow", "Meta": {"team": "a"}})
+        for destination in ("db", "new"):
+            response = await api.ask(UPSERT.format("web", destination), {"Action": "allow", "Meta": {"team": "b"}})
+            assert response.status == status
 
     simulate(scenario)
