@@ -118,6 +118,8 @@ def get_exact(
 
 def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple[int, list[Intention]]:
     """List the intentions that apply to a source or destination, highest precedence first."""
+    if not by_source and in_config_entries(store.tables):
+        return _match_destination(store, watch, name)
     index, rows = _all_intentions(store, watch)
     if by_source:
         rows = [row for row in rows if not row.source_peer]
@@ -127,6 +129,17 @@ def match(store: Store, watch: WatchSet, name: str, *, by_source: bool) -> tuple
 
     matches = [row for row in rows if name_to_match(row) == WILDCARD or name_to_match(row).lower() == name.lower()]
     return index, sorted(matches, key=precedence_key)
+
+
+def _match_destination(store: Store, watch: WatchSet, name: str) -> tuple[int, list[Intention]]:
+    """Read and watch only the two entries that can apply to a destination, because every sidecar blocks on this."""
+    watch.row(SYSTEM_METADATA, fold(FORMAT_KEY))
+    rows: list[Intention] = []
+    for destination in dict.fromkeys((name, WILDCARD)):
+        _, entry = config_entry.get(store, watch, SERVICE_INTENTIONS, destination)
+        if isinstance(entry, ServiceIntentionsConfigEntry):
+            rows += [source_to_intention(entry, source) for source in entry.sources or ()]
+    return index_of_all(store, WatchSet()), sorted(rows, key=precedence_key)
 
 
 # --- writes -----------------------------------------------------------------------------------------------------

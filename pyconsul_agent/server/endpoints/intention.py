@@ -150,7 +150,7 @@ class Intentions(StoreService):
         visible_rows = [row for row in rows if can_see_intention(authorizer, row)]
         return index, visible_rows, len(visible_rows) < len(rows)
 
-    @query_handler(methods.INTENTION_MATCH)
+    @query_handler(methods.INTENTION_MATCH, compare="matches")
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """List the intentions that apply to each of several sources or destinations."""
         self._require_connect()

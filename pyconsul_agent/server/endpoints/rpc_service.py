@@ -56,7 +56,12 @@ def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
 
 
 def query_handler(
-    method: Method[Any, Any], view: type[View] | None = None, *, row: str = "", use_cache: bool = False
+    method: Method[Any, Any],
+    view: type[View] | None = None,
+    *,
+    row: str = "",
+    compare: str = "",
+    use_cache: bool = False,
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request, store, watch)` as a query that `BlockingQueries.run` repeats. See `rpc_handler`
     for `caller`.
@@ -64,6 +69,8 @@ def query_handler(
     With `view`, the store omits rows that the caller may not read, and the function may be a generator that works in
     slices. `row` names the reply field that is None when the requested item does not exist. With `use_cache`,
     the replies of such a generator are reused: see `QueryCache.wrap` for what it may depend on.
+
+    `compare` names a reply field that must change to end the wait, for a query whose index also covers other rows.
     """
 
     def declare(function: FunctionT) -> FunctionT:
@@ -91,6 +98,8 @@ def query_handler(
                     read = on_frozen_view(store, caller.authorizer, query, peer=request.peer_name)
                 else:
                     read = run_on_view(store, caller.authorizer, query, view)
+                if compare:
+                    return blocking.run(request, read, found=_change_detector(compare, request.min_query_index))
                 return blocking.run(request, read, found=found)
 
             return Endpoint(method, run, needs_token=takes_caller or view is not None)
@@ -98,6 +107,23 @@ def query_handler(
         return _add_declaration(function, make)
 
     return declare
+
+
+def _change_detector(field: str, client_index: int) -> Callable[[Any], bool]:
+    """Return a `found` function that treats an unchanged field like a row that is still missing."""
+    first_reply = None
+
+    def has_changed(reply: Any) -> bool:
+        nonlocal first_reply
+        # A lagging server may have the value A while the client already has B. If it then applies B and A together,
+        # it sees no change, although the client's value is outdated. So an older reply is never the baseline.
+        if reply.index < client_index:
+            return True
+        if first_reply is None:
+            first_reply = reply
+        return bool(getattr(reply, field) != getattr(first_reply, field))
+
+    return has_changed
 
 
 def _add_declaration(function: FunctionT, make_endpoint: Callable[[Any, Any], Endpoint]) -> FunctionT:

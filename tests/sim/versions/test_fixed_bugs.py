@@ -236,3 +236,22 @@ def test_intention_meta_that_would_be_dropped_is_refused_only_by_latest(version,
             assert response.status == status
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("side", ["source", "destination"])
+def test_blocked_intention_match_returns_only_when_its_result_changes(side):
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(UPSERT.format("a", "b"), {"Action": "allow"})
+        match = f"GET /v1/connect/intentions/match?by={side}&name=web"
+        for count, name in enumerate(("web", "*"), 1):
+            index = (await api.ask(match)).headers["x-consul-index"]
+            read = asyncio.create_task(api.ok(f"{match}&index={index}"))
+            await asyncio.sleep(1)
+            await api.ok(UPSERT.format("a", f"other{count}"), {"Action": "allow"})
+            await asyncio.sleep(1)
+            assert not read.done()
+            await api.ok(UPSERT.format(name, name), {"Action": "deny"})
+            assert len((await asyncio.wait_for(read, 1))["web"]) == count
+
+    simulate(scenario)
