@@ -37,7 +37,7 @@ def filter_chain(
     service = snapshot.service
     if destination.protocol in HTTP_PROTOCOLS:
         config = {**listeners.routes_by_ads(service, routes), **normalization_fields(snapshot)}
-        if destination.peers is not None or _forwards_client_cert(snapshot, destination):
+        if destination.peers is not None or _forwards_client_cert(snapshot):
             config |= FORWARD_CLIENT_CERT
         tokens = jwt.filter_reference(destination.name, elements.ads_config_source(Settings(service.proxy.config)))
         deny_all_filter = _http_rbac_filter(rbac.rules((), default_allow=False, is_http=True))
@@ -62,10 +62,10 @@ def normalization_fields(snapshot: ProxySnapshot) -> Document:
     return config
 
 
-def _forwards_client_cert(snapshot: ProxySnapshot, destination: Destination) -> bool:
+def _forwards_client_cert(snapshot: ProxySnapshot) -> bool:
     """Return whether the application gets `x-forwarded-client-cert`."""
     http_config = snapshot.mesh.http
-    return destination.protocol != "grpc" and not (http_config and http_config.sanitize_x_forwarded_client_cert)
+    return not (http_config and http_config.sanitize_x_forwarded_client_cert)
 
 
 def routes_with_intentions(snapshot: ProxySnapshot, destination: Destination, name: str, action: Document) -> Document:
@@ -76,7 +76,7 @@ def routes_with_intentions(snapshot: ProxySnapshot, destination: Destination, na
     rules = _rules(destination, is_http=True)
     check = typed_any("envoy.extensions.filters.http.rbac.v3.RBACPerRoute", {"rbac": {"rules": rules}})
     route: Document = {"match": {"prefix": "/"}, "route": action, "typed_per_filter_config": {HTTP_RBAC: check}}
-    if not _forwards_client_cert(snapshot, destination):  # the peer RBAC rules have already read the header
+    if not _forwards_client_cert(snapshot):  # the peer RBAC rules have already read the header
         route["request_headers_to_remove"] = [peer_rbac.XFCC_HEADER]
     return elements.route_table(name, [route])
 

@@ -255,3 +255,16 @@ def test_blocked_intention_match_returns_only_when_its_result_changes(side):
             assert len((await asyncio.wait_for(read, 1))["web"]) == count
 
     simulate(scenario)
+
+
+def test_grpc_service_gets_the_callers_certificate_unless_the_mesh_sanitizes_it():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, web(Config={"protocol": "grpc"}))
+        for is_sanitized in (False, True):
+            await api.ok(CONFIG, {"Kind": "mesh", "HTTP": {"SanitizeXForwardedClientCert": is_sanitized}})
+            resources = await fetch_resources(site.env.net, api.node.ip, SIDECAR)
+            assert ("APPEND_FORWARD" in str(resources[xds.LISTENERS])) != is_sanitized
+            assert ("request_headers_to_remove" in str(resources[xds.ROUTES])) == is_sanitized
+
+    simulate(scenario)
