@@ -40,7 +40,13 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.xds import api_gateway, ingress
-from pyconsul_agent.xds.clusters import PREPARED_QUERY, is_ready
+from pyconsul_agent.xds.clusters import (
+    PREPARED_QUERY,
+    can_gateway_serve,
+    is_ready,
+    is_terminating_gateway,
+    subsets_with_failover,
+)
 from pyconsul_agent.xds.outbound import prepared_query_chain, upstream_id
 from pyconsul_agent.xds.settings import Settings
 from pyconsul_agent.xds.snapshot import (
@@ -378,10 +384,31 @@ class ProxyWatch:
             if not target.peer
         }
         local_instances = self._known_instances(requests, is_needed=is_needed)
+        local_instances = self._without_unusable_gateways(chain, local_instances, is_needed=is_needed)
         if (resolved_upstream := self._remote_reads.resolve_upstream(upstream, chain, is_needed=is_needed)) is None:
             return None
         resolved_upstream = replace(resolved_upstream, instances={**resolved_upstream.instances, **local_instances})
         return resolved_upstream if is_ready(resolved_upstream, self._datacenter) else None
+
+    def _without_unusable_gateways(
+        self, chain: CompiledDiscoveryChain, instances: Instances, *, is_needed: bool
+    ) -> Instances:
+        """Remove the terminating gateways of each subset that has no healthy instance, so that it fails over.
+
+        A gateway passes its own checks whatever happens behind it. A subset is pending until its instances are known.
+        """
+        usable_instances = dict(instances)
+        for target in subsets_with_failover(chain):
+            endpoints = usable_instances.get(target.id, ())
+            if not any(map(is_terminating_gateway, endpoints)):
+                continue
+            request = replace(self._instances_request(target), filter=target.subset.filter, connect=False)
+            external_instances = self._known_instances({target.id: request}, is_needed=is_needed).get(target.id)
+            if external_instances is None:
+                del usable_instances[target.id]
+            elif not can_gateway_serve(target, external_instances):
+                usable_instances[target.id] = tuple(row for row in endpoints if not is_terminating_gateway(row))
+        return usable_instances
 
     def _discovery_chain(self, upstream: Upstream) -> CompiledDiscoveryChain | None:
         settings = Settings(upstream.config)

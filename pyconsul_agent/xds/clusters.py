@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import Weights
+from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryGraphNode, DiscoveryTarget
 from pyconsul_agent.structs.health import CheckServiceNode, best_address
@@ -63,6 +64,24 @@ def _resolver_targets(chain: CompiledDiscoveryChain, node: DiscoveryGraphNode) -
     return [(chain.targets or {})[target_id] for target_id in (node.resolver.target, *(failover_ids or ()))]
 
 
+def subsets_with_failover(chain: CompiledDiscoveryChain) -> Iterator[DiscoveryTarget]:
+    """Yield the targets that are subsets, and that another target can take over from."""
+    for node in (chain.nodes or {}).values():
+        if node.resolver is not None:
+            yield from (target for target in _resolver_targets(chain, node)[:-1] if target.service_subset)
+
+
+def is_terminating_gateway(instance: CheckServiceNode) -> bool:
+    """Return whether a mesh endpoint is a terminating gateway."""
+    return instance.service is not None and instance.service.kind == TERMINATING_GATEWAY
+
+
+def can_gateway_serve(target: DiscoveryTarget, instances: Sequence[CheckServiceNode]) -> bool:
+    """Return whether a terminating gateway can use one of these instances. It reports invalid ones itself."""
+    rows = lb_endpoints(instances, lambda _: None, only_passing=target.subset.only_passing, by_name=True)
+    return _is_any_healthy(rows)
+
+
 def gateway_datacenter(target: DiscoveryTarget, local_datacenter: str) -> str:
     """Return the datacenter whose mesh gateways a proxy dials for a target. Empty if it dials the instances.
 
@@ -93,7 +112,8 @@ def resolver_resources(
     local_datacenter = snapshot.datacenter
     groups = {name: targets}
     is_separate = snapshot.metrics_of_1_16 or any(_is_behind_gateways(target, local_datacenter) for target in targets)
-    if len(targets) > 1 and is_separate:
+    failover_instances = (row for target in targets[1:] for row in upstream.instances.get(target.id, ()))
+    if len(targets) > 1 and (is_separate or any(map(is_terminating_gateway, failover_instances))):
         groups = {f"failover-target~{position}~{name}": [target] for position, target in enumerate(targets)}
     endpoints = {target.id: _target_endpoints(upstream, target, local_datacenter, report) for target in targets}
     parts = []

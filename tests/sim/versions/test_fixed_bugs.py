@@ -268,3 +268,33 @@ def test_grpc_service_gets_the_callers_certificate_unless_the_mesh_sanitizes_it(
             assert ("request_headers_to_remove" in str(resources[xds.ROUTES])) == is_sanitized
 
     simulate(scenario)
+
+
+@pytest.mark.gate
+@DEFAULT_AND_LATEST
+def test_subset_behind_a_terminating_gateway_fails_over_and_back(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        subsets = {tag: {"Filter": f'"{tag}" in Service.Tags'} for tag in ("v1", "v2")}
+        resolver = {"Subsets": subsets, "DefaultSubset": "v1", "Failover": {"v1": {"ServiceSubset": "v2"}}}
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", **resolver})
+        await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "db"}]})
+        await api.ok(REGISTER, {"Kind": "terminating-gateway", "Name": "egress", "Port": 8443})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 9000}]))
+
+        async def usable_subsets_after(tag, status):
+            service = {"ID": tag, "Service": "db", "Tags": [tag], "Port": 80}
+            check = {"Name": tag, "ServiceID": tag, "Status": status}
+            await api.ok(CATALOG, {**NAS, "Service": service, "Check": check})
+            resources = await fetch_resources(site.env.net, api.node.ip, SIDECAR)
+            return [
+                resources[xds.CLUSTERS][name]["transport_socket"]["typed_config"]["sni"].partition(".")[0]
+                for name, assignment in sorted(resources[xds.ENDPOINTS].items())
+                if any(group.get("lb_endpoints") for group in assignment["endpoints"])
+            ]
+
+        assert await usable_subsets_after("v2", "passing") == ["v2"]
+        assert await usable_subsets_after("v1", "passing") == ["v1", "v2"]
+        assert await usable_subsets_after("v1", "critical") == ["v2"]
+
+    simulate(scenario)
