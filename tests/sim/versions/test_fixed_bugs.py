@@ -3,12 +3,14 @@
 import asyncio
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns, xds
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, web
 from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
+from tests.support.identity_provider import public_pem
 
 CATALOG = "PUT /v1/catalog/register"
 CONFIG = "PUT /v1/config"
@@ -296,5 +298,16 @@ def test_subset_behind_a_terminating_gateway_fails_over_and_back(version):
         assert await usable_subsets_after("v2", "passing") == ["v2"]
         assert await usable_subsets_after("v1", "passing") == ["v1", "v2"]
         assert await usable_subsets_after("v1", "critical") == ["v2"]
+
+    simulate(scenario)
+
+
+@UNLESS_1_10_11
+def test_auth_method_may_have_a_token_name_format(version, is_fixed):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        config = {"JWTValidationPubKeys": [public_pem(ec.generate_private_key(ec.SECP256R1()))]}
+        method = {"Name": "ci", "Type": "jwt", "Config": config, "TokenNameFormat": "${auth_method_name}"}
+        assert (await api.ask("PUT /v1/acl/auth-method", method)).status == (200 if is_fixed else 400)
 
     simulate(scenario)

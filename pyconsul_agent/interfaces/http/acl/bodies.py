@@ -12,12 +12,22 @@ FormT = TypeVar("FormT")
 ENTERPRISE_ERROR = "Namespaces are a Consul Enterprise feature"
 
 
-def decode_acl_body(request: Request, body_type: type[FormT], title: str, *, may_be_empty: bool = False) -> FormT:
+def decode_acl_body(
+    request: Request,
+    body_type: type[FormT],
+    title: str,
+    *,
+    may_be_empty: bool = False,
+    ignored_field: str | None = None,
+) -> FormT:
     """Decode the request body into a struct. `title` is the name used in error messages."""
     if may_be_empty and not request.body.strip():
         return body_type()
     try:
-        return decode(body_type, parse(request.body))
+        value = parse(request.body)
+        if isinstance(value, dict):
+            value = {name: member for name, member in value.items() if name.lower() != ignored_field}
+        return decode(body_type, value)
     except ValueError as error:
         text = str(error)
         hint = f" - {ENTERPRISE_ERROR}" if text.lower().endswith('unknown field "namespace"') else ""

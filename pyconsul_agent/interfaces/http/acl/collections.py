@@ -221,7 +221,10 @@ class CollectionHandlers(ServerHandlers):
 
     async def _write(self, request: Request, key: str) -> Response:
         kind = self._collection
-        row = decode_acl_body(request, kind.form, kind.title)
+        ignored_field = None
+        if kind.form is ACLAuthMethod and self._defaults.presented.accepts_token_name_format:
+            ignored_field = "tokennameformat"  # compat: tokens have no names here
+        row = decode_acl_body(request, kind.form, kind.title, ignored_field=ignored_field)
         body_key = getattr(row, kind.key)
         if body_key and not key and kind.create_forbids_key:
             raise bad_request(f"Cannot specify the {kind.key_noun} when creating a new {kind.noun}")
