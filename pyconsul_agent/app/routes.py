@@ -149,7 +149,7 @@ def _acl_endpoints(options: Options, delegate: Node, defaults: Defaults, token_f
     # Imported lazily: only agents with ACLs need this code, and loading it slows startup noticeably.
     from pyconsul_agent.interfaces.http.acl.route_groups import acl_route_groups
 
-    return acl_route_groups(delegate, defaults, token_file)
+    return acl_route_groups(delegate, defaults, token_file, delegate.tokens)
 
 
 def _enrollment_endpoints(options: Options, delegate: Node, defaults: Defaults) -> Sequence[RouteGroup]:

@@ -311,3 +311,20 @@ def test_auth_method_may_have_a_token_name_format(version, is_fixed):
         assert (await api.ask("PUT /v1/acl/auth-method", method)).status == (200 if is_fixed else 400)
 
     simulate(scenario)
+
+
+@pytest.mark.gate
+def test_permissions_of_a_local_token_can_be_checked_from_another_datacenter():
+    async def scenario(site):
+        api = await site.server()
+        replication = {"tokens": {"replication": ROOT}, "acl": {"enable_token_replication": True}}
+        other = await site.server("other", datacenter="dc2", retry_join_wan=[api.node.ip], **replication)
+        token = await other.ok("PUT /v1/acl/token", {"Local": True, "ServiceIdentities": [{"ServiceName": "web"}]})
+        authorize = "POST /v1/internal/acl/authorize"
+        checks = [{"Resource": "service", "Segment": name, "Access": "write"} for name in ("web", "db")]
+        replies = await api.ok(f"{authorize}?dc=dc2", checks, token=token["SecretID"])
+        assert [reply["Allow"] for reply in replies] == [True, False]
+        assert (await api.ask(authorize, checks, token=token["SecretID"])).status == 403
+        assert (await api.ask(f"{authorize}?dc=dc2", checks, token="unknown-token")).status == 403
+
+    simulate(scenario)

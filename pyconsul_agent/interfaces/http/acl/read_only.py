@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.acl.access import ANY_VALID_TOKEN, evaluate_permission, needs
+from pyconsul_agent.acl.access import evaluate_permission, needs
+from pyconsul_agent.acl.authorizer import Authorizer
+from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.acl.translate import translate
+from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import DecodeError, RPCError, TokenNotFound
 from pyconsul_agent.interfaces.http.acl.collections import READ
 from pyconsul_agent.interfaces.http.acl.tokens import accessor_in_path
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
-from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, request_datacenter, request_token
+from pyconsul_agent.interfaces.http.params import Defaults, meta_headers, read_fields, request_datacenter, request_token
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import TEXT, HTTPError, Request, Response, bad_request
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
@@ -33,10 +36,13 @@ AUTHORIZATION_CHECKS_MAX = 64
 class ReadOnlyRoutes(ServerHandlers):
     """Translates legacy rules, checks permissions, and reports the replication status."""
 
+    def __init__(self, caller: Caller, defaults: Defaults, tokens: TokenResolver) -> None:
+        super().__init__(caller, defaults)
+        self._tokens = tokens
+
     def routes(self) -> list[Route]:
-        authorize_access = ANY_VALID_TOKEN.with_endpoint_check(
-            "nothing: the response lists the caller's own permissions"
-        )
+        # The handler has the token resolved in the requested datacenter, which may be the only one that knows it.
+        authorize_access = checked_by_servers("nothing: the response lists the caller's own permissions")
         return [
             Route(TRANSLATE_PATH, (("POST", self.translate),), needs("acl:read")),
             Route(f"{TRANSLATE_PATH}/", (("GET", self.translate_token),), READ),
@@ -75,18 +81,18 @@ class ReadOnlyRoutes(ServerHandlers):
         if len(checks) > AUTHORIZATION_CHECKS_MAX:
             raise bad_request(f"Refusing to process more than {AUTHORIZATION_CHECKS_MAX} authorizations at once")
         datacenter = request_datacenter(request, self._defaults)
+        secret = request_token(request, self._defaults)
         if datacenter != self._defaults.datacenter:
-            remote_request = RemoteACLAuthorizationRequest(
-                datacenter=datacenter, requests=tuple(checks), token=request_token(request, self._defaults)
-            )
+            remote_request = RemoteACLAuthorizationRequest(datacenter=datacenter, requests=tuple(checks), token=secret)
             replies = await self._caller.call(methods.AUTHORIZE, remote_request)
         else:
-            replies = [self._check_permission(request, question) for question in checks]
+            token = self._tokens.resolve_nowait(secret) or await self._tokens.resolve(secret)
+            replies = [self._check_permission(token.authorizer, question) for question in checks]
         return self._json(replies, request)
 
-    def _check_permission(self, request: Request, permission: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
+    def _check_permission(self, rights: Authorizer, permission: ACLAuthorizationRequest) -> ACLAuthorizationResponse:
         try:
-            is_allowed = evaluate_permission(request.rights, permission.resource, permission.access, permission.segment)
+            is_allowed = evaluate_permission(rights, permission.resource, permission.access, permission.segment)
         except RPCError as error:
             raise bad_request(str(error)) from None
         return ACLAuthorizationResponse(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.acl.agent_tokens import AgentTokens
@@ -17,7 +18,9 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.routes import RouteGroup
 
 
-def acl_route_groups(caller: Caller, defaults: Defaults, token_file: TokenFile) -> Sequence[RouteGroup]:
+def acl_route_groups(
+    caller: Caller, defaults: Defaults, token_file: TokenFile, tokens: TokenResolver
+) -> Sequence[RouteGroup]:
     """Return all ACL route families."""
     return (
         *(CollectionHandlers(kind, caller, defaults) for kind in COLLECTIONS),
@@ -25,6 +28,6 @@ def acl_route_groups(caller: Caller, defaults: Defaults, token_file: TokenFile) 
         TemplatedPolicies(defaults),
         Logins(caller, defaults),
         LegacyTokens(caller, defaults),
-        ReadOnlyRoutes(caller, defaults),
+        ReadOnlyRoutes(caller, defaults, tokens),
         AgentTokens(token_file, defaults),
     )
