@@ -6,7 +6,13 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_agent import hostport
 from pyconsul_agent.agent.cache import DATACENTERS, HEALTH_NODES, CacheType
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads, mesh_subset_filter
+from pyconsul_agent.agent.proxy_reads import (
+    QUERY_POLL_S,
+    LatestResult,
+    ProxyReads,
+    mesh_subset_filter,
+    readable_instances,
+)
 from pyconsul_agent.agent.remote_cluster_reads import RemoteClusterReads
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.record import replace
@@ -114,8 +120,7 @@ class MeshGatewayWatch:
             filter=condition,
             connect=connect,
         )
-        reply = self._reads.cached(f"instances of {name}", HEALTH_NODES, request).value
-        return tuple(reply.nodes or ()) if reply is not None else ()
+        return readable_instances(self._reads.cached(f"instances of {name}", HEALTH_NODES, request))
 
     def _read_routed_services(self) -> list[RoutedService] | None:
         request = ConfigEntryQuery(

@@ -29,7 +29,8 @@ from pyconsul_agent.errors import (
 )
 from pyconsul_agent.record import MutableRecord, Record, replace
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
+from pyconsul_agent.structs.health import CheckServiceNode
+from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, QueryMeta, QueryOptions
 
 BLOCKING_WAIT = duration(30.0)
 """The timeout of one blocking read from the cache."""
@@ -79,6 +80,13 @@ class LatestResult(MutableRecord, Generic[T]):
         # leader exists again, the leaf may arrive seconds before the trust bundles. A snapshot without them would
         # change the listener, and Envoy would close its connections. So an outage never ends the wait.
         return self.value is None and (self.failures < PENDING_FAILURES_MAX or self.is_in_outage)
+
+
+def readable_instances(result: LatestResult[IndexedCheckServiceNodes]) -> tuple[CheckServiceNode, ...]:
+    """Return the last known instances, or none if the token may no longer read them."""
+    if result.value is None or result.is_denied:
+        return ()
+    return tuple(result.value.nodes or ())
 
 
 class _MemoizedResult(Record):

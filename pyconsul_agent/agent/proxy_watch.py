@@ -8,7 +8,13 @@ from functools import partial
 from pyconsul_agent.agent.api_gateway_watch import read_gateway
 from pyconsul_agent.agent.cache import CA_ROOTS, HEALTH_NODES, QUERY_EXECUTE, Cache, CacheResult, CacheType
 from pyconsul_agent.agent.mesh_gateway_watch import MeshGatewayWatch
-from pyconsul_agent.agent.proxy_reads import QUERY_POLL_S, LatestResult, ProxyReads, mesh_subset_filter
+from pyconsul_agent.agent.proxy_reads import (
+    QUERY_POLL_S,
+    LatestResult,
+    ProxyReads,
+    mesh_subset_filter,
+    readable_instances,
+)
 from pyconsul_agent.agent.remote_cluster_reads import CallPeering, RemoteClusterReads
 from pyconsul_agent.agent.transparent_watch import TransparentWatch
 from pyconsul_agent.env.log import Log
@@ -332,11 +338,7 @@ class ProxyWatch:
             key: self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request, is_needed=is_needed)
             for key, request in requests.items()
         }
-        return {
-            key: (result.value.nodes if result.value else None) or ()
-            for key, result in results.items()
-            if not result.is_pending
-        }
+        return {key: readable_instances(result) for key, result in results.items() if not result.is_pending}
 
     def _resolve_upstreams(self, base: ProxySnapshot, upstreams: Iterable[Upstream]) -> list[ResolvedUpstream]:
         resolved_upstreams = []

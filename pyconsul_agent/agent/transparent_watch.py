@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 
 from pyconsul_agent.agent.cache import HEALTH_NODES, CacheType
-from pyconsul_agent.agent.proxy_reads import ProxyReads
+from pyconsul_agent.agent.proxy_reads import ProxyReads, readable_instances
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs import methods
@@ -79,8 +79,7 @@ class TransparentWatch:
 
     def _read_instances(self, peer: str, service: str) -> tuple[CheckServiceNode, ...]:
         request = replace(self._service_request(service), connect=True, peer_name=peer)
-        reply = self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request).value
-        return tuple(reply.nodes or ()) if reply else ()
+        return readable_instances(self._reads.cached(f"instances of {request.service_name}", HEALTH_NODES, request))
 
     def _read_egress(self, name: str) -> Egress | None:
         query = ConfigEntryQuery(datacenter=self._datacenter, token=self._token, kind=kinds.SERVICE_DEFAULTS, name=name)

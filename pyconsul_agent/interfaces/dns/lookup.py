@@ -13,7 +13,7 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import Forbidden, NoPathToDatacenter, PermissionDenied, RPCError, UnknownMethod, UnknownQuery
+from pyconsul_agent.errors import Forbidden, NoPathToDatacenter, RPCError, UnknownMethod, UnknownQuery
 from pyconsul_agent.interfaces.dns import large, resolve
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig
@@ -228,7 +228,7 @@ class Lookups:
     def _failure_for(self, method: str, error: RPCError) -> Failed:
         if isinstance(error, _NOT_FOUND_ERRORS):
             return Failed(NXDOMAIN)
-        if isinstance(error, PermissionDenied) and method == HEALTH_SERVICE_NODES.name:
+        if isinstance(error, Forbidden) and method == HEALTH_SERVICE_NODES.name:
             return Failed(NXDOMAIN)  # the proxies of an unreadable service are hidden like its instances
         self._log.error("rpc error", method=method, error=str(error))
         return Failed(SERVFAIL)

@@ -7,7 +7,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from conformance.dns.replies import packet
 from pyconsul_agent.wire import dns, xds
-from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, web
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, open_subscription, web
 from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
 from tests.support.identity_provider import public_pem
@@ -202,7 +203,8 @@ def test_transaction_accepts_the_second_names_of_check_durations():
 @DEFAULT_AND_LATEST
 def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
     async def scenario(site):
-        api = await site.server(present_version=version, **ON)
+        server = await site.server(present_version=version, **ON)
+        api = await site.client(server, present_version=version)
         token = await api.token(rule("service_prefix", "web", "write"))
         for kind in ("connect", "ingress"):
             response = await api.ask(f"GET /v1/health/{kind}/db", token=token)
@@ -326,5 +328,26 @@ def test_permissions_of_a_local_token_can_be_checked_from_another_datacenter():
         assert [reply["Allow"] for reply in replies] == [True, False]
         assert (await api.ask(authorize, checks, token=token["SecretID"])).status == 403
         assert (await api.ask(f"{authorize}?dc=dc2", checks, token="unknown-token")).status == 403
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+@DEFAULT_AND_LATEST
+def test_sidecar_has_the_endpoints_of_an_upstream_only_while_it_may_read_them(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        await api.ok(REGISTER, {"Name": "db", "Port": 5432, "Connect": {"Native": True}})
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "store", "Redirect": {"Service": "db"}})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "store", "LocalBindPort": 9000}]))
+        rules = rule("service_prefix", "", "write") + rule("node_prefix", "", "read")
+        token = await api.token(rules)
+        (name,) = (await fetch_resources(site.env.net, api.node.ip, SIDECAR))[xds.ENDPOINTS]
+        resource_name = bytes_field(3, name.encode())
+        async with open_subscription(site, api, token=token, kind=xds.ENDPOINTS, more=resource_name) as stream:
+            for level in ("read", "deny", "read"):
+                await api.change(token, rules + rule("service", "db", level))
+                await asyncio.sleep(60)
+                assert (api.node.ip in str(stream.held[name])) == (level == "read")
 
     simulate(scenario)
