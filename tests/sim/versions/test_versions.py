@@ -170,7 +170,7 @@ def test_latest_has_every_row_and_1_22_keeps_its_exceptions():
         return [row.name for row in dataclasses.fields(presented) if row.metadata and not getattr(presented, row.name)]
 
     assert missing_rows("latest") == []
-    assert len(missing_rows("1.22")) == 27
+    assert len(missing_rows("1.22")) == 30
 
 
 def test_latest_names_its_version_in_node_metadata():
