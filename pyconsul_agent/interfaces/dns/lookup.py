@@ -228,6 +228,8 @@ class Lookups:
     def _failure_for(self, method: str, error: RPCError) -> Failed:
         if isinstance(error, _NOT_FOUND_ERRORS):
             return Failed(NXDOMAIN)
+        if isinstance(error, Forbidden) and method == HEALTH_SERVICE_NODES.name:
+            return Failed(NXDOMAIN)  # the proxies of an unreadable service are hidden like its instances
         self._log.error("rpc error", method=method, error=str(error))
         return Failed(SERVFAIL)
 
@@ -560,6 +562,8 @@ class Lookups:
             if record is not None:
                 break
         if record is None:
+            if is_definitive and not self.config.recursors and self.config.presented.unknown_reverse_name_is_nxdomain:
+                return Outcome(NXDOMAIN)
             raise Unanswered(is_definitive=is_definitive)
         outcome = Outcome(NOERROR, AnswerRecords([record], []))
         if query.type == SOA:

@@ -150,7 +150,7 @@ class Intentions(StoreService):
         visible_rows = [row for row in rows if can_see_intention(authorizer, row)]
         return index, visible_rows, len(visible_rows) < len(rows)
 
-    @query_handler(methods.INTENTION_MATCH)
+    @query_handler(methods.INTENTION_MATCH, compare="matches")
     def match(self, request: IntentionQueryRequest, store: Store, watch: WatchSet) -> IndexedIntentionMatches:
         """List the intentions that apply to each of several sources or destinations."""
         self._require_connect()
@@ -289,6 +289,13 @@ class Intentions(StoreService):
     def _upsert_mutation(self, row: Intention) -> IntentionMutation:
         if row.id:
             raise RPCError("ID must be empty when writing an intention by source and destination")
+        if row.meta and self._version_gate.presented.upsert_refuses_intention_meta:
+            # A read shows the config entry's metadata, so a client may send that back.
+            _, entry = config_entry.get(self._store, WatchSet(), SERVICE_INTENTIONS, row.destination_name)
+            if not isinstance(entry, ServiceIntentionsConfigEntry):
+                raise RPCError("Meta must not be specified")
+            if entry.meta != row.meta:
+                raise RPCError("Meta must not be specified, or should be unchanged during an update.")
         value = replace(_to_source_intention(row), legacy_create_time=GoTime(), legacy_update_time=GoTime())
         return IntentionMutation(
             destination=ServiceName(name=row.destination_name), source=ServiceName(name=row.source_name), value=value

@@ -3,15 +3,21 @@
 import asyncio
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from conformance.dns.replies import packet
-from pyconsul_agent.wire import xds
-from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, web
-from tests.support.acl_cluster import ROOT, simulate
+from pyconsul_agent.wire import dns, xds
+from pyconsul_agent.wire.protobuf import bytes_field
+from tests.sim.xds_support import ON, REGISTER, SIDECAR, fetch_resources, open_subscription, web
+from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.api_gateway import HTTP_EVERYWHERE, certificate
+from tests.support.identity_provider import public_pem
 
 CATALOG = "PUT /v1/catalog/register"
 CONFIG = "PUT /v1/config"
+TXN = "PUT /v1/txn"
+NAS = {"Node": "nas", "Address": "10.9.0.1"}
+UPSERT = "PUT /v1/connect/intentions/exact?source={}&destination={}"
 AUTOPILOT = "/v1/operator/autopilot/configuration"
 DEFAULT_AND_LATEST = pytest.mark.parametrize("version", ["", "latest"])
 UNLESS_1_10_11 = pytest.mark.parametrize(("version", "is_fixed"), [("", True), ("latest", True), ("1.10.11", False)])
@@ -144,5 +150,204 @@ def test_prepared_query_can_be_written_as_it_was_read(version):
         (query,) = await api.ok(f"GET /v1/query/{created['ID']}")
         await api.ok(f"PUT /v1/query/{created['ID']}", query | {"Name": "shop"})
         assert [row["Name"] for row in await api.ok("GET /v1/query")] == ["shop"]
+
+    simulate(scenario)
+
+
+def test_service_without_a_name_or_with_the_any_address_is_not_stored():
+    async def scenario(site):
+        api = await site.server()
+        for empty_service in ({}, {"ID": "", "Tags": [], "Meta": {}, "Weights": {"Passing": 0}, "Proxy": {}}):
+            await api.ok(CATALOG, {**NAS, "Service": empty_service})
+        for service in ({"Port": 445}, {"Service": "smb", "Address": "[::]"}):
+            assert (await api.ask(CATALOG, {**NAS, "Service": service})).status == 500
+            for verb in ("set", "cas"):
+                operation = {"Service": {"Verb": verb, "Node": "nas", "Service": service}}
+                assert (await api.ask(TXN, [operation])).status == 409
+        assert (await api.ok("GET /v1/catalog/node/nas"))["Services"] == {}
+
+    simulate(scenario)
+
+
+def test_stored_service_without_a_name_is_restored_and_can_be_removed(monkeypatch):
+    async def scenario(site):
+        api = await site.server()
+        with monkeypatch.context() as earlier_release:
+            earlier_release.setattr("pyconsul_agent.server.endpoints.catalog.check_service_name", lambda service: None)
+            await api.ok(CATALOG, {**NAS, "Service": {"Port": 445}})
+        await api.ok("PUT /v1/snapshot", (await api.ask("GET /v1/snapshot")).body)
+        assert "" in await api.ok("GET /v1/catalog/services")
+        await api.ok(TXN, [{"Service": {"Verb": "delete", "Node": "nas", "Service": {}}}])
+        assert (await api.ok("GET /v1/catalog/node/nas"))["Services"] == {}
+
+    simulate(scenario)
+
+
+def test_transaction_accepts_the_second_names_of_check_durations():
+    async def scenario(site):
+        api = await site.server()
+        await api.ok(CATALOG, NAS)
+
+        async def stored(**definition):
+            check = {"Node": "nas", "Name": "up", "Definition": definition}
+            await api.ok(TXN, [{"Check": {"Verb": "set", "Check": check}}])
+            return (await api.ok("GET /v1/health/node/nas"))[0]["Definition"]
+
+        aliases = {"IntervalDuration": "6s", "timeoutduration": 10**9, "DeregisterCriticalServiceAfterDuration": "9s"}
+        assert await stored(**aliases) == {"Interval": "6s", "Timeout": "1s", "DeregisterCriticalServiceAfter": "9s"}
+        assert (await stored(Interval="7s", **aliases))["Interval"] == "7s"
+
+    simulate(scenario)
+
+
+@DEFAULT_AND_LATEST
+def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
+    async def scenario(site):
+        server = await site.server(present_version=version, **ON)
+        api = await site.client(server, present_version=version)
+        token = await api.token(rule("service_prefix", "web", "write"))
+        for kind in ("connect", "ingress"):
+            response = await api.ask(f"GET /v1/health/{kind}/db", token=token)
+            assert response.status == (403 if version == "latest" else 200)
+            assert await api.ok(f"GET /v1/health/{kind}/web", token=token) == []
+            assert (await api.resolve(packet({"name": f"db.{kind}.consul.", "type": "A"}))).rcode == dns.NXDOMAIN
+        assert await api.ok("GET /v1/health/service/db", token=token) == []
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(
+    ("version", "token", "rcode"),
+    [("", ROOT, dns.SERVFAIL), ("latest", ROOT, dns.NXDOMAIN), ("latest", "unknown-token", dns.SERVFAIL)],
+)
+def test_unknown_reverse_name_does_not_exist_if_latest_can_read_the_catalog(version, token, rcode):
+    async def scenario(site):
+        api = await site.server(present_version=version, tokens={"dns": token})
+        assert (await api.resolve(packet({"name": "9.0.9.10.in-addr.arpa.", "type": "PTR"}))).rcode == rcode
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("version", "status"), [("", 200), ("latest", 500)])
+def test_intention_meta_that_would_be_dropped_is_refused_only_by_latest(version, status):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        sources = [{"Name": "web", "Action": "deny"}]
+        await api.ok(CONFIG, {"Kind": "service-intentions", "Name": "db", "Meta": {"team": "a"}, "Sources": sources})
+        await api.ok(UPSERT.format("web", "db"), {"Action": "allow", "Meta": {"team": "a"}})
+        for destination in ("db", "new"):
+            response = await api.ask(UPSERT.format("web", destination), {"Action": "allow", "Meta": {"team": "b"}})
+            assert response.status == status
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("side", ["source", "destination"])
+def test_blocked_intention_match_returns_only_when_its_result_changes(side):
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(UPSERT.format("a", "b"), {"Action": "allow"})
+        match = f"GET /v1/connect/intentions/match?by={side}&name=web"
+        for count, name in enumerate(("web", "*"), 1):
+            index = (await api.ask(match)).headers["x-consul-index"]
+            read = asyncio.create_task(api.ok(f"{match}&index={index}"))
+            await asyncio.sleep(1)
+            await api.ok(UPSERT.format("a", f"other{count}"), {"Action": "allow"})
+            await asyncio.sleep(1)
+            assert not read.done()
+            await api.ok(UPSERT.format(name, name), {"Action": "deny"})
+            assert len((await asyncio.wait_for(read, 1))["web"]) == count
+
+    simulate(scenario)
+
+
+def test_grpc_service_gets_the_callers_certificate_unless_the_mesh_sanitizes_it():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await api.ok(REGISTER, web(Config={"protocol": "grpc"}))
+        for is_sanitized in (False, True):
+            await api.ok(CONFIG, {"Kind": "mesh", "HTTP": {"SanitizeXForwardedClientCert": is_sanitized}})
+            resources = await fetch_resources(site.env.net, api.node.ip, SIDECAR)
+            assert ("APPEND_FORWARD" in str(resources[xds.LISTENERS])) != is_sanitized
+            assert ("request_headers_to_remove" in str(resources[xds.ROUTES])) == is_sanitized
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+@DEFAULT_AND_LATEST
+def test_subset_behind_a_terminating_gateway_fails_over_and_back(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        subsets = {tag: {"Filter": f'"{tag}" in Service.Tags'} for tag in ("v1", "v2")}
+        resolver = {"Subsets": subsets, "DefaultSubset": "v1", "Failover": {"v1": {"ServiceSubset": "v2"}}}
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", **resolver})
+        await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "db"}]})
+        await api.ok(REGISTER, {"Kind": "terminating-gateway", "Name": "egress", "Port": 8443})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "db", "LocalBindPort": 9000}]))
+
+        async def usable_subsets_after(tag, status):
+            service = {"ID": tag, "Service": "db", "Tags": [tag], "Port": 80}
+            check = {"Name": tag, "ServiceID": tag, "Status": status}
+            await api.ok(CATALOG, {**NAS, "Service": service, "Check": check})
+            resources = await fetch_resources(site.env.net, api.node.ip, SIDECAR)
+            return [
+                resources[xds.CLUSTERS][name]["transport_socket"]["typed_config"]["sni"].partition(".")[0]
+                for name, assignment in sorted(resources[xds.ENDPOINTS].items())
+                if any(group.get("lb_endpoints") for group in assignment["endpoints"])
+            ]
+
+        assert await usable_subsets_after("v2", "passing") == ["v2"]
+        assert await usable_subsets_after("v1", "passing") == ["v1", "v2"]
+        assert await usable_subsets_after("v1", "critical") == ["v2"]
+
+    simulate(scenario)
+
+
+@UNLESS_1_10_11
+def test_auth_method_may_have_a_token_name_format(version, is_fixed):
+    async def scenario(site):
+        api = await site.server(present_version=version)
+        config = {"JWTValidationPubKeys": [public_pem(ec.generate_private_key(ec.SECP256R1()))]}
+        method = {"Name": "ci", "Type": "jwt", "Config": config, "TokenNameFormat": "${auth_method_name}"}
+        assert (await api.ask("PUT /v1/acl/auth-method", method)).status == (200 if is_fixed else 400)
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_permissions_of_a_local_token_can_be_checked_from_another_datacenter():
+    async def scenario(site):
+        api = await site.server()
+        replication = {"tokens": {"replication": ROOT}, "acl": {"enable_token_replication": True}}
+        other = await site.server("other", datacenter="dc2", retry_join_wan=[api.node.ip], **replication)
+        token = await other.ok("PUT /v1/acl/token", {"Local": True, "ServiceIdentities": [{"ServiceName": "web"}]})
+        authorize = "POST /v1/internal/acl/authorize"
+        checks = [{"Resource": "service", "Segment": name, "Access": "write"} for name in ("web", "db")]
+        replies = await api.ok(f"{authorize}?dc=dc2", checks, token=token["SecretID"])
+        assert [reply["Allow"] for reply in replies] == [True, False]
+        assert (await api.ask(authorize, checks, token=token["SecretID"])).status == 403
+        assert (await api.ask(f"{authorize}?dc=dc2", checks, token="unknown-token")).status == 403
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+@DEFAULT_AND_LATEST
+def test_sidecar_has_the_endpoints_of_an_upstream_only_while_it_may_read_them(version):
+    async def scenario(site):
+        api = await site.server(present_version=version, **ON)
+        await api.ok(REGISTER, {"Name": "db", "Port": 5432, "Connect": {"Native": True}})
+        await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "store", "Redirect": {"Service": "db"}})
+        await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "store", "LocalBindPort": 9000}]))
+        rules = rule("service_prefix", "", "write") + rule("node_prefix", "", "read")
+        token = await api.token(rules)
+        (name,) = (await fetch_resources(site.env.net, api.node.ip, SIDECAR))[xds.ENDPOINTS]
+        resource_name = bytes_field(3, name.encode())
+        async with open_subscription(site, api, token=token, kind=xds.ENDPOINTS, more=resource_name) as stream:
+            for level in ("read", "deny", "read"):
+                await api.change(token, rules + rule("service", "db", level))
+                await asyncio.sleep(60)
+                assert (api.node.ip in str(stream.held[name])) == (level == "read")
 
     simulate(scenario)
