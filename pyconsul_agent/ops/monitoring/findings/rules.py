@@ -256,7 +256,7 @@ def _check_registrations(observations: Observations) -> Iterator[Condition]:
         yield Condition("registration-refused", observations.node, summary, subject)
     for subject in observations.orphaned_registrations[:LISTED_ITEMS_MAX]:
         if subject not in observations.refusals:
-            summary = f"The token that registered {subject} no longer exists."
+            summary = f"The servers do not know the token of {subject}: it was deleted, has expired or has a typo."
             yield Condition("registration-orphaned", observations.node, summary, subject)
     if not observations.has_synced and not observations.leaderless and not observations.call_errors:
         yield Condition(
