@@ -15,15 +15,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
-from machine_load import PAUSE_S, WRITE_TIMEOUT_S, repeat
-
+PAUSE_S = 0.2
+TIMEOUT_S = 15.0
 GIVES_UP_AFTER_S = 1.0
 WRITER_COUNT = 3
 LOG_ENTRY_COUNT = 8000
 TASK_TOKEN = {"ServiceIdentities": [{"ServiceName": "task"}]}
 
 
-def connect(timeout_s=WRITE_TIMEOUT_S):
+def connect(timeout_s=TIMEOUT_S):
     return http.client.HTTPConnection("127.0.0.1", 8500, timeout=timeout_s)
 
 
@@ -77,6 +77,8 @@ def use_new_token(token):
 
 
 def run(token, deleted_token):
+    from machine_load import repeat  # it has this name only on a machine
+
     actions = [("impatient write", ImpatientWriter(token, number)) for number in range(WRITER_COUNT)]
     actions += [
         ("new token", partial(use_new_token, token)),

@@ -391,10 +391,10 @@ MUTANTS = (
     Mutant("controller_writes_at_rest", "state/api_gateway.py", "if new_conditions == old_conditions:", "if False:", "api gateway"),
     Mutant("binding_outlives_its_gateway", "state/api_gateway.py", "for orphan in stored_bindings.values()]", "for orphan in ()]", "api gateway"),
     # --- mesh gateways and calls from cluster peers -------------------------------------------------------------
-    Mutant("sidecar_ignores_only_passing", "xds/clusters.py", "only_passing=target.subset.only_passing,", "only_passing=False,", "gateways"),
+    Mutant("sidecar_ignores_only_passing", "xds/clusters.py", "only_passing=target.subset.only_passing,\n", "only_passing=False,\n", "gateways"),
     Mutant("mesh_gateway_ignores_only_passing", "xds/mesh_gateway.py", "only_passing = rule is not None and rule.only_passing", "only_passing = False", "gateways"),
     Mutant("gateway_hides_failed_instances", "xds/clusters.py", "return rows if _is_any_healthy(instance_rows) else", "return rows if True else", "gateways"),
-    Mutant("failover_keeps_the_first_server_name", "xds/clusters.py", "if len(targets) > 1 and is_separate:", "if False:", "gateways"),
+    Mutant("failover_keeps_the_first_server_name", "xds/clusters.py", "if len(targets) > 1 and (is_separate", "if False and (is_separate", "gateways"),
     Mutant("peer_is_verified_with_local_roots", "xds/clusters.py", "meta.sni[0], trust)", "meta.sni[0])", "gateways"),
     Mutant("local_intention_admits_a_peer", "xds/peer_rbac.py", "all_policies = _restrict_policies(all_policies, _origin_conditions(callers.own, callers))", "pass", "gateways"),
     Mutant("local_intention_admits_the_gateway", "xds/peer_rbac.py", "all_policies = _restrict_policies(all_policies, [IS_SERVICE])", "pass", "gateways"),
