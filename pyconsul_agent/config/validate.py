@@ -49,7 +49,8 @@ DEV_RAFT_TIMEOUTS_S = (0.035, 0.052, 0.020)
 BOOTSTRAP_EXPECT_1_WARNING = "BootstrapExpect is set to 1; this is the same as Bootstrap mode."
 OPEN_SCRIPT_CHECKS_WARNING = (
     "enable_script_checks without ACLs is DANGEROUS: anyone who can reach the HTTP API can run programs on this "
-    "machine. Use enable_local_script_checks instead, enable ACLs, or set http_config.allow_write_http_from"
+    "machine. Use enable_local_script_checks instead, use ACLs that deny by default, or set "
+    "http_config.allow_write_http_from"
 )
 CONSENSUS_DOCS_HINT = "See https://www.consul.io/docs/internals/consensus.html#deployment-table"
 

@@ -70,7 +70,7 @@ ACL_ADVICE = (
     "or pass this agent's own -data-dir on its machine, which needs no token and works without servers"
 )
 OPEN_SCRIPTS_ACTION = (
-    "Replace enable_script_checks with enable_local_script_checks, enable ACLs, or set "
+    "Replace enable_script_checks with enable_local_script_checks, use ACLs that deny by default, or set "
     "http_config.allow_write_http_from. Then restart the agent."
 )
 UNIT_CYCLE_ACTION = (
