@@ -1,6 +1,5 @@
 """The guide for Python applications, followed from top to bottom with real gunicorn, Celery and Redis."""
 
-import sys
 import threading
 from collections import Counter
 from contextlib import contextmanager
@@ -26,13 +25,6 @@ def provide_libraries(host):
         variables = f"PYTHONPATH={ROOT}${{PYTHONPATH:+:$PYTHONPATH}} PYTEST_PLUGINS=pyconsul_agent.pytest_plugin"
         host.write(f"bin/{name}", f'#!/bin/sh\n{variables} exec {Path(recipes_python()).with_name(name)} "$@"\n')
         host.path(f"bin/{name}").chmod(0o755)
-
-
-def start_pricing(cluster):
-    server = cluster.servers[1]
-    server.write("pricing/index.html", '{"price": 12}')
-    server.start("pricing", sys.executable, "-m", "http.server", "--directory=pricing", "9000")
-    cluster.api("PUT /v1/agent/service/register", {"Name": "pricing", "Port": 9000}, at=server)
 
 
 @contextmanager
@@ -64,7 +56,6 @@ def test_reload_rotation_and_agent_restart_fail_no_request(lan):
     server = cluster.servers[0]
     host = cluster.client
     provide_libraries(host)
-    start_pricing(cluster)
     host.start("redis", program("redis-server"))
     host.run("id pyconsul || useradd -rU pyconsul")  # as the real `install` does
 
@@ -83,11 +74,12 @@ def test_reload_rotation_and_agent_restart_fail_no_request(lan):
         page.run("cp -r", host, {"/path/to/the/clone": str(ROOT)})
         page.run("gunicorn", host)
         page.run("celery --app", host)
+        page.run("mkdir pricing", server)
         check_application("blue")
 
         with visitors(host) as outcomes:
             registered_at = instances()[0]["Service"]["CreateIndex"]
-            page.run("kill -HUP", host)
+            page.run("kill -HUP", host, {"python3": f"PYTHONPATH={ROOT} {recipes_python()}"})
             wait_for(lambda: host.path("web.log").read_text().count("Worker exiting") == 2, "the old workers exit")
             check_application("green")
             assert instances()[0]["Service"]["CreateIndex"] == registered_at
@@ -110,7 +102,9 @@ def test_reload_rotation_and_agent_restart_fail_no_request(lan):
         host.run('kill "$(cat web.pid)"')
         wait_for(lambda: not host.path("web.pid").exists(), "gunicorn stops")
         assert cluster.api("GET /v1/agent/services", at=host) == {}
+        page.run("cat worker.pid", host)
         page.run("CONSUL_HTTP_ADDR", host)
         page.run("gunicorn", host)
+        page.run("celery --app", host)
         check_application("yellow")
         assert "10 passed" in page.run("pytest", host)
