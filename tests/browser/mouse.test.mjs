@@ -56,6 +56,14 @@ asAdministrator("a dialog closes only on purpose", async (page) => {
   await dialog.waitFor({ state: "detached" });
 });
 
+asAdministrator("a click outside does not discard a join token", async (page) => {
+  await visit(page, "machines", enrolled);
+  await button(page, "Add a client").click();
+  await page.getByRole("dialog").waitFor();
+  await page.mouse.click(5, 5);
+  assert.ok(await page.getByRole("dialog").isVisible());
+});
+
 asAdministrator("typing continues at the caret after a confirmation", async (page) => {
   await put("kv/caret", 1);
   await visit(page, "kv/caret/edit", enrolled);
