@@ -85,6 +85,8 @@ class Observations:
     """How much longer than its `wait` and the jitter of a sixteenth a response may take."""
     write_pause_s: float = 1.0
     is_writing: asyncio.Event = field(default_factory=asyncio.Event)
+    stopping_agent: str = ""
+    """The agent that is shutting down without a restart. It fails the requests that are in flight there."""
     is_rewound: bool = False
     """Whether a snapshot has been restored, which undoes acknowledged writes."""
 

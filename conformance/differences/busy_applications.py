@@ -38,12 +38,16 @@ class BusyApplications:
     def _note_wrong(self, text: str) -> None:
         self._seen.outcome.wrong_results.append(f"at {self._name}: {text}")
 
+    def _is_shutdown(self, error: Failed) -> bool:
+        """Return whether an error only says that this agent is down or going down."""
+        return error.status == 0 or (error.status >= 500 and self._seen.stopping_agent == self._name)
+
     async def _read_consistently(self) -> None:
         while await self._seen.is_writing.wait():
             try:
                 await self._api.call("GET", "/v1/kv/quiet?consistent")
             except Failed as error:
-                if error.status:
+                if not self._is_shutdown(error):
                     self._seen.outcome.read_errors.append(f"at {self._name}: {error}")
             await asyncio.sleep(self._seen.write_pause_s)
 
@@ -90,7 +94,7 @@ class BusyApplications:
         try:
             await Api(self._api.net, self._api.address, token=token["SecretID"]).call("GET", OWN_HEALTH)
         except Failed as error:
-            if error.status not in (0, status):
+            if error.status != status and not self._is_shutdown(error):
                 self._note_wrong(f"{what}: {error}")
         else:
             self._note_wrong(f"{what} found a service that does not exist")

@@ -162,8 +162,10 @@ class Scenario:
                 await asyncio.sleep(DOWN_S)
                 machines.resume(name)
             case [_, "stops" | "leaves" | "crashes" as fault]:
+                self._seen.stopping_agent = name
                 await {"stops": machines.stop, "leaves": machines.leave, "crashes": machines.crash}[fault](name)
                 await asyncio.sleep(DOWN_S)
+                self._seen.stopping_agent = ""
                 await machines.start(name)
             case ["leadership", "moves"]:
                 await self.api.call("POST", "/v1/operator/raft/transfer-leader")
