@@ -40,6 +40,11 @@ class CatchUp:
         last_contact_s = raft.last_contact_s
         return bool(raft.leader_address) or (last_contact_s is not None and last_contact_s < ROUND_S_MAX)
 
+    @property
+    def is_impossible(self) -> bool:
+        """Whether the cluster continues without this server."""
+        return self._core.write_gate.has_left and not self._raft.is_leader
+
     async def wait(self) -> None:
         """Wait until a round that begins after this call has succeeded or timed out.
 

@@ -93,6 +93,7 @@ class GracefulLeave:
     ) -> None:
         drained_at = self._clock.monotonic() + self._drain_s
         await release_callers()
+        self._gate.has_left = True
         was_member_flags = await self._announce_leave(pools)
         steps = [pool.finish_leave() for pool, was_member in zip(pools, was_member_flags, strict=True) if was_member]
         if not self._consensus.is_leader:

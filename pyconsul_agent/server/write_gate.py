@@ -36,6 +36,8 @@ class WriteGate:
         """Why new writes must wait. Each reason is also the error for a write that has waited too long."""
         self.is_closed = False
         """Whether this server refuses new writes, because it is about to leave or stop."""
+        self.has_left = False
+        """Whether this server has announced its leave, after which the leader stops sending it writes."""
         self._has_proposals = has_proposals
 
     @asynccontextmanager

@@ -27,7 +27,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.senders import end_hold
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound
+from pyconsul_agent.errors import NoLeader, RPCError, ServerStopping, TokenNotFound
 from pyconsul_agent.runtime.token_source import TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
@@ -239,7 +239,9 @@ class ServerTokens:
         """Return whether ACLs are initialized here, so that a token is missing only if it is unknown or very new."""
         return self._stores_tokens and self._stored_token(ANONYMOUS) is not None
 
-    def _not_found_error(self) -> TokenNotFound:
+    def _not_found_error(self) -> RPCError:
+        if self._catch_up.is_impossible:  # the token may be newer than the tables
+            return ServerStopping()
         if self._reports_not_bootstrapped and not acl_reads.bootstrap_index(self._store):
             return TokenNotFound(NOT_BOOTSTRAPPED_ERROR)
         return TokenNotFound()
