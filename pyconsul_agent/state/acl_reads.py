@@ -44,6 +44,7 @@ def token_by_accessor(store: Store, watch: WatchSet, accessor_id: str) -> tuple[
 def tokens(store: Store, watch: WatchSet, predicate: Callable[[ACLToken], bool]) -> tuple[int, list[ACLToken]]:
     """List the tokens that `predicate` accepts. compat: they are sorted by secret."""
     rows = sorted(filter(predicate, store.tables.acl_tokens.rows.values()), key=lambda row: row.secret_id)
+    watch.table(TOKENS)
     return _tokens_index(store, watch, rows), [with_link_names(store, row) for row in rows]
 
 
@@ -138,7 +139,6 @@ def linked_index(store: Store, watch: WatchSet, table: Table[RowT], ids: Iterabl
 
 
 def _tokens_index(store: Store, watch: WatchSet, rows: Sequence[ACLToken]) -> int:
-    watch.table(TOKENS)
     return max(
         store.index(TOKENS),
         linked_index(store, watch, store.tables.acl_policies, (link.id for row in rows for link in row.policies or ())),
@@ -153,7 +153,11 @@ def _roles_index(store: Store, watch: WatchSet, rows: Sequence[ACLRole]) -> int:
 
 
 def _token_result(store: Store, watch: WatchSet, row: ACLToken | None) -> tuple[int, ACLToken | None]:
-    return _tokens_index(store, watch, [row] if row else []), row and with_link_names(store, row)
+    if row is None:
+        watch.table(TOKENS)
+        return store.index(TOKENS), None
+    watch.row(TOKENS, exact_key(row.secret_id))
+    return _tokens_index(store, watch, [row]), with_link_names(store, row)
 
 
 def with_link_names(store: Store, token: ACLToken) -> ACLToken:

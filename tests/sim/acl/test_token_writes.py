@@ -49,3 +49,22 @@ def test_change_of_the_anonymous_token_applies_to_requests_without_a_token():
             assert (await server.ask("GET /v1/agent/self", token="")).status == status
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("by_secret", [True, False])
+def test_blocking_read_of_a_token_waits_for_that_token(by_secret):
+    async def scenario(site):
+        server = await site.server()
+        token = await server.ok("PUT /v1/acl/token", {"Policies": [{"Name": "global-management"}]})
+        name = "self" if by_secret else token["AccessorID"]
+        options = {"token": token["SecretID"]} if by_secret else {}
+        wait = asyncio.create_task(server.ok(f"GET /v1/acl/token/{name}?index={token['ModifyIndex']}", **options))
+        await asyncio.sleep(1)
+        await server.ok("PUT /v1/acl/token", {})
+        await asyncio.sleep(1)
+        assert not wait.done()
+        await server.ok(f"PUT /v1/acl/token/{token['AccessorID']}", {"Description": "edited"})
+        await asyncio.sleep(0.01)
+        assert wait.result()["Description"] == "edited"
+
+    simulate(scenario)
