@@ -357,4 +357,5 @@ async def upgrade_to_tls(
         else:
             transport.set_protocol(previous_protocol)
         raise
+    previous_protocol.connection_lost(None)  # it gets no more events, and only this ends its cycle with its writer
     return plaintext_reader, Writer(layer, app_protocol, plaintext_reader, loop, original_writer=streams[1])
