@@ -22,6 +22,8 @@ ENTRY_OVERHEAD_BYTES = 1024
 BUDGET_BYTES_PER_RECENT_KEY = 8192
 RECENT_KEYS_MIN = 16
 """Remembering that a key was requested takes about 80 bytes, so this adds a hundredth to the budget."""
+RECENT_S = 180.0
+"""The interval at which requested keys are forgotten. An entry for a rarer request would expire before its use."""
 
 
 class _Entry(Generic[ValueT]):
@@ -46,6 +48,7 @@ class ReadCache(Generic[KeyT, ValueT]):
         self._may_restart = may_restart
         self._entries: OrderedDict[KeyT, _Entry[ValueT]] = OrderedDict()
         self._recent_hashes: set[int] = set()
+        self._forget_hashes_at = 0.0
         self._last_new_hash: int | None = None
         self._timer: asyncio.TimerHandle | None = None
         self.size = 0
@@ -64,7 +67,11 @@ class ReadCache(Generic[KeyT, ValueT]):
         return entry.value
 
     def admits(self, key: KeyT) -> bool:
-        """Record a request for a missing key, and return whether it was requested before."""
+        """Record a request for a missing key, and return whether it was requested recently."""
+        now = asyncio.get_running_loop().time()
+        if now >= self._forget_hashes_at:
+            self._recent_hashes.clear()
+            self._forget_hashes_at = now + RECENT_S
         fingerprint = hash(key)
         last_new_hash, self._last_new_hash = self._last_new_hash, None
         if fingerprint in self._recent_hashes:

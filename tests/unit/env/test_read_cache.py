@@ -26,13 +26,13 @@ async def test_oversized_value_evicts_only_previous_value_of_its_key():
     cache.clear()
 
 
-def test_only_recently_repeated_keys_are_admitted():
+async def test_only_recently_repeated_keys_are_admitted():
     cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES))
     assert not any(cache.admits(number) for number in range(100))
     assert cache.admits(99) and not cache.admits(0)
 
 
-def test_restarted_request_does_not_count_toward_cache_admission():
+async def test_restarted_request_does_not_count_toward_cache_admission():
     cache = ReadCache(CacheBudget(10 * ENTRY_OVERHEAD_BYTES), may_restart=True)
     assert [cache.admits(key) for key in "aabbba"] == [False, False, False, False, True, True]
 
@@ -48,6 +48,18 @@ def test_idle_entries_expire():
         assert len(cache) == 1
         await asyncio.sleep(2 * IDLE_S)
         assert cache.size == 0
+
+    with World(seed=1) as world:
+        world.run(scenario())
+
+
+def test_request_is_remembered_for_a_minute_but_not_for_five():
+    async def scenario():
+        cache = ReadCache(CacheBudget())
+        for key, pause_s, is_admitted in (("a", 60, True), ("b", 300, False), ("c", 300, False)):
+            cache.admits(key)
+            await asyncio.sleep(pause_s)
+            assert cache.admits(key) == is_admitted
 
     with World(seed=1) as world:
         world.run(scenario())
