@@ -95,12 +95,14 @@ def by_hand(agents: Fleet, folder: Path, make: Make) -> tuple[list[Server], Serv
     return servers, agents.client(make, servers, [f"-config-file={folder}/client.json"])
 
 
-def enrolled(agents: Fleet, folder: Path, make: Make, *server_flags: str) -> tuple[list[Server], Server]:
+def enrolled(
+    agents: Fleet, folder: Path, make: Make, *server_flags: str, server_count: int = 3
+) -> tuple[list[Server], Server]:
     """Start servers and a client that enroll using the files that `cluster prepare` wrote to `folder`."""
     common_flags = [f"-config-file={folder}/enrolled.json", "-retry-interval=1s", *server_flags]
     first = agents.start(make, ["-init", f"-init-file={folder}/init.secret", *common_flags])
     joining = [f"-join-token-file={folder}/server.token", f"-retry-join={first.address}", *common_flags]
-    servers = [first, agents.start(make, joining), agents.start(make, joining)]
+    servers = [first, *(agents.start(make, joining) for _ in range(server_count - 1))]
     until(
         lambda: leader_of(first) != "" and peers_of(first) == len(servers),
         START_TIMEOUT_S,
@@ -109,13 +111,18 @@ def enrolled(agents: Fleet, folder: Path, make: Make, *server_flags: str) -> tup
     return servers, agents.client(make, servers, [f"-join-token-file={folder}/client.token", common_flags[0]])
 
 
+def wait_for_registration(client: Server) -> None:
+    """Wait until a client agent's node is in the catalog."""
+    until(lambda: client.name.encode() in client.tried("GET", "/v1/catalog/nodes")[1], START_TIMEOUT_S, "no client")
+
+
 class Site:
     """One implementation's cluster, loaded with test data. The first of `agents` is the client."""
 
     def __init__(self, servers: list[Server], client: Server) -> None:
         self.client = client
         self.agents, self.datacenter = [client, *servers], Datacenter(servers, client)
-        until(lambda: client.name.encode() in client.tried("GET", "/v1/catalog/nodes")[1], START_TIMEOUT_S, "no client")
+        wait_for_registration(client)
         for agent in self.agents:  # Consul 1.8 starts in its legacy ACL mode
             until(lambda at=agent: at.tried("GET", "/v1/acl/policies")[0] == 200, START_TIMEOUT_S, "ACLs are not ready")
         ask(client, "PUT /v1/acl/policy", {"Name": "app", "Rules": RULES})
