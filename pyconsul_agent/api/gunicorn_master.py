@@ -22,12 +22,25 @@ START_TIME_FIELD = 19
 
 
 class GunicornMaster:
-    """The parent of this worker."""
+    """The parent of this worker. `worker` is gunicorn's object for this process."""
 
-    def __init__(self, listener_descriptors: Iterable[int]) -> None:
+    def __init__(self, listener_descriptors: Iterable[int], worker: object) -> None:
+        self._worker = worker
         self._pid = os.getppid()
         self._directory = PROC / str(self._pid)
         self._listener_names = {str(descriptor) for descriptor in listener_descriptors if descriptor >= 0}
+
+    def has_worker_booted(self) -> bool:
+        """Return whether this worker has loaded the application. The master exits if a worker fails to."""
+        return bool(getattr(self._worker, "booted", True))
+
+    def can_worker_linger(self) -> bool:
+        """Return whether this worker can delay its exit without leaving requests unanswered.
+
+        With `--reuse-port`, the master has no ports, and the kernel sends connections to each worker until it exits.
+        A threaded worker of gunicorn 23 keeps its idle connections open until it exits.
+        """
+        return bool(self._listener_names) and not getattr(self._worker, "nr_conns", 0)
 
     def has_closed_ports(self) -> bool:
         """Return whether the master is known to have closed its ports. That is hidden if it runs as another user."""
@@ -64,7 +77,11 @@ def find_master() -> GunicornMaster | None:
     for frame in walk_stack(sys._getframe()):
         if frame.f_globals.get("__name__") == "gunicorn.arbiter" and frame.f_code.co_name == "spawn_worker":
             listeners = getattr(frame.f_locals.get("self"), "LISTENERS", ())
-            return GunicornMaster(listener.fileno() for listener in listeners)
+            worker = frame.f_locals.get("worker")
+            if listeners:  # a gevent worker moves the master's descriptors into its own socket objects
+                listeners = getattr(worker, "sockets", listeners)
+            descriptors = [listener.fileno() for listener in listeners]
+            return GunicornMaster(descriptors, worker)
     return None
 
 

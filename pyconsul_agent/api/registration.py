@@ -79,14 +79,15 @@ class _RegistrationBase:
 
         `WebService` calls this before leaving the block.
         """
-        self._is_handed_over = self._workers is not None and self._workers.has_successor and not self._is_withdrawn
+        is_replaced = self._workers is not None and self._workers.has_booted and self._workers.has_successor
+        self._is_handed_over = is_replaced and not self._is_withdrawn
 
     def withdraw(self, caller: BlockingCaller, timeout_s: float) -> None:
         """Stop renewing and deregister before the block exits, unless the server is only reloading.
 
         `WebService` calls this from a signal handler.
         """
-        if self._workers is not None and self._workers.is_successor_starting():
+        if self._workers is not None and self._workers.detect_reload():
             return
         self._is_withdrawn = True
         run_blocking(self._deregister(caller, timeout_s))
@@ -250,6 +251,12 @@ class _RegistrationBase:
             await shielded(self._caller, self._reregister(self._caller, None), IN_FLIGHT_S)
         await self._renew(self._caller)
 
+    async def _exit(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
+        """Deregister at the end of the block, unless another worker takes over."""
+        if self._is_handed_over and self._workers is not None:
+            self._is_handed_over = await self._workers.wait_for_reload(self._caller)
+        await self._deregister(self._caller, timeout_s)
+
     async def _deregister(
         self, caller: Caller, timeout_s: float = REQUEST_TIMEOUT_S, level: int = logging.WARNING
     ) -> None:
@@ -289,7 +296,7 @@ class Registration(_RegistrationBase):
 
         async def leave() -> None:
             await asyncio.wait([task])
-            await self._deregister(self._caller)
+            await self._exit()
 
         try:
             await shielded(self._caller, leave())
@@ -327,7 +334,7 @@ class BlockingRegistration(_RegistrationBase):
         def give_back(limit_s: float) -> None:
             if thread is not None:
                 thread.stop(limit_s)  # an in-flight renewal would register the service again
-            run_blocking(self._deregister(self._caller, limit_s))
+            run_blocking(self._exit(limit_s))
 
         try:
             if pid == os.getpid():

@@ -32,6 +32,9 @@ else:
 POLL_INTERVAL_S = 0.02
 POLLS_MAX = 500
 """The maximum number of attempts to lock the file. An exiting worker keeps it locked for the length of one request."""
+RELOAD_POLL_INTERVAL_S = 0.1
+RELOAD_WAIT_S = 10.0
+"""How long the last old worker waits for a new one. By default, gunicorn may abort it as unresponsive after 15 s."""
 SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.")
 """Modules whose presence on the stack shows that this process is a worker that is replaced when it exits."""
 _JOIN_TIME = struct.Struct("<d")
@@ -57,6 +60,8 @@ class Workers:
         self.is_supervised = any(name.startswith(SUPERVISORS) for name in modules)
         """Whether gunicorn or uvicorn runs this process as a worker."""
         self._master = find_master()
+        self._join_time_at_reload: float | None = None
+        """The last join time when a reload stopped this worker, or None if no reload has."""
 
     @property
     def has_successor(self) -> bool:
@@ -65,16 +70,58 @@ class Workers:
             return False
         return self.is_supervised and os.getppid() == self._parent_pid
 
-    def is_successor_starting(self) -> bool:
-        """Return whether gunicorn has forked new workers, none of which has joined the group yet.
+    @property
+    def has_booted(self) -> bool:
+        """False in a gunicorn worker that has not finished loading the application."""
+        return self._master is None or self._master.has_worker_booted()
+
+    def detect_reload(self) -> bool:
+        """Return whether gunicorn has forked new workers, none of which has joined the group yet, and remember it.
 
         At a reload, the master forks the new workers and stops the old ones at once. The new ones join only when they
         have imported the application, so the last old one would find the group empty, and deregister. As soon as one
         new worker has joined, its lock prevents that, and a later stop signal is a real stop.
         """
+        join_time = self._last_join_time()
+        if not self._has_worker_newer_than(join_time):
+            return False
+        self._join_time_at_reload = join_time
+        return True
+
+    async def wait_for_reload(self, caller: Caller) -> bool:
+        """In the last old worker of a reload, wait until a new one joins. Returns False if the reload has failed.
+
+        New workers that cannot import the application never run this library, and neither does their master. Only an
+        old worker can deregister then. The other old workers do not wait, so that their memory is free for the new.
+        """
+        join_time, self._join_time_at_reload = self._join_time_at_reload, None
+        if join_time is None or self._master is None or not self._unlock_as_last():
+            return True
+        deadline = caller.now() + RELOAD_WAIT_S
+        while self._has_worker_newer_than(join_time):
+            has_joined = self._last_join_time() != join_time
+            if has_joined or caller.now() >= deadline or not self._master.can_worker_linger():
+                return True
+            await caller.pause(RELOAD_POLL_INTERVAL_S)
+        # A new worker may have joined and handed over to its own successor since the last poll.
+        return self.has_successor and self._last_join_time() != join_time
+
+    def _unlock_as_last(self) -> bool:
+        """Release the lock but keep the file open, and return whether no other worker holds it."""
+        if self._held is None:
+            return False
+        try:
+            fcntl.flock(self._held, fcntl.LOCK_UN)
+            fcntl.flock(self._held, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        fcntl.flock(self._held, fcntl.LOCK_UN)
+        return True
+
+    def _has_worker_newer_than(self, join_time: float) -> bool:
         if self._master is None or not self.has_successor:
             return False
-        return self._master.has_forked_since(self._last_join_time())
+        return self._master.has_forked_since(join_time)
 
     def _record_join_time(self) -> None:
         if self._master is not None:

@@ -1,12 +1,14 @@
-"""A real gunicorn without --preload: a reload keeps the registration, and a stop removes it."""
+"""A real gunicorn without --preload: a reload keeps the registration, and a stop or broken code removes it."""
 
 import os
 import signal
 import subprocess
 import sys
+import time
 
 import pytest
 
+from pyconsul_agent.api.workers import RELOAD_WAIT_S
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 
@@ -20,8 +22,10 @@ atexit.register(pathlib.Path(f"{os.getpid()}.exited").touch)
 pathlib.Path(f"{os.getpid()}.importing").touch()
 while os.path.exists("hold"):
     time.sleep(0.02)
+assert not os.path.exists("fail-before-registering")
 service = WebService("shop", id="shop", ttl="10m")
 application = service.wsgi(lambda environ, start_response: [])
+assert not os.path.exists("fail-after-registering")
 service.sync_consul.pick("stock")
 pathlib.Path(f"{os.getpid()}.ready").touch()
 """
@@ -32,11 +36,16 @@ def wait_for_workers(directory, state, count):
 
 
 @pytest.fixture
-def master(consul, consul_env, tmp_path):
+def options():
+    return []
+
+
+@pytest.fixture
+def master(consul, consul_env, tmp_path, options):
     consul.service("stock", port=80)
     (tmp_path / "shop.py").write_text(APPLICATION)
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
-    command = [sys.executable, "-m", "gunicorn", "--workers=2", "--bind=127.0.0.1:0", "shop"]
+    command = [sys.executable, "-m", "gunicorn", "--workers=2", "--bind=127.0.0.1:0", *options, "shop"]
     with subprocess.Popen(command, cwd=tmp_path, env=environ, start_new_session=True) as process:
         try:
             wait_for_workers(tmp_path, "ready", 2)
@@ -47,10 +56,10 @@ def master(consul, consul_env, tmp_path):
 
 
 def begin_reload(master, directory):
-    """Reload, and return when the old workers are gone. The new ones wait until the file `hold` is removed."""
+    """Reload, and return when an old worker is gone. The new ones wait until the file `hold` is removed."""
     (directory / "hold").touch()
     master.send_signal(signal.SIGHUP)
-    wait_for_workers(directory, "exited", 2)
+    wait_for(lambda: list(directory.glob("*.exited")), "an old worker exits")
     wait_for_workers(directory, "importing", 4)
 
 
@@ -61,6 +70,7 @@ def test_reload_keeps_maintenance_and_a_stop_right_after_it_deregisters(consul, 
     assert "shop" in consul.client.agent.services()
     (tmp_path / "hold").unlink()
     wait_for_workers(tmp_path, "ready", 4)
+    wait_for_workers(tmp_path, "exited", 2)
     assert "_service_maintenance:shop" in consul.client.agent.checks()
 
     kill(master.pid, signal.SIGTERM)
@@ -74,6 +84,31 @@ def test_reload_during_an_outage_keeps_the_saved_instances(consul, master, tmp_p
     begin_reload(master, tmp_path)
     (tmp_path / "hold").unlink()
     wait_for_workers(tmp_path, "ready", 4)
+
+
+@pytest.mark.parametrize("failure", ["fail-before-registering", "fail-after-registering"])
+def test_reload_of_broken_code_deregisters(consul, master, tmp_path, failure):
+    begin_reload(master, tmp_path)
+    (tmp_path / failure).touch()
+    (tmp_path / "hold").unlink()
+    wait_for_workers(tmp_path, "exited", 4)
+    assert "shop" not in consul.client.agent.services()
+
+
+@pytest.mark.heavy
+def test_reload_that_outlasts_the_old_workers_keeps_the_registration(consul, master, tmp_path):
+    begin_reload(master, tmp_path)
+    wait_for(lambda: len(list(tmp_path.glob("*.exited"))) == 2, "the old workers exit", timeout_s=2 * RELOAD_WAIT_S)
+    assert "shop" in consul.client.agent.services()
+
+
+@pytest.mark.parametrize("options", [["--reuse-port"]])
+def test_old_worker_with_its_own_port_does_not_wait(consul, master, tmp_path):
+    started_at = time.monotonic()
+    begin_reload(master, tmp_path)
+    wait_for_workers(tmp_path, "exited", 2)
+    assert time.monotonic() - started_at < RELOAD_WAIT_S
+    assert "shop" in consul.client.agent.services()
 
 
 def test_stop_during_a_reload_deregisters(consul, master, tmp_path):
