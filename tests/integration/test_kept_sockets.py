@@ -119,6 +119,8 @@ def test_early_reload_signal_and_metrics_signal_are_acted_on(agent):
     wait_for(catches_hangup, "the first lines of Python", every_s=0.005)
     agent.signal(signal.SIGHUP)
     wait_for(lambda: "hangup" in agent.out.partition("Consul agent running!")[2], "the reload")
+    # If an interval ended during startup, the last complete one has no gauges yet.
+    wait_for(lambda: b"runtime.alloc_bytes" in agent.call("GET", "/v1/agent/metrics").body, "an interval with gauges")
     agent.signal(signal.SIGUSR1)
     wait_for(lambda: "[G] 'consul.runtime.alloc_bytes': " in agent.err, "the metrics")
     assert agent.wait_leader()
