@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
+from itertools import groupby
+from operator import itemgetter
 
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES
@@ -12,6 +14,8 @@ from pyconsul_agent.telemetry.quantiles import QUANTILES
 Labels = tuple[tuple[str, str], ...]
 CACHED_NAMES_MAX = 2048
 CACHED_LABELS_MAX = 8192
+CACHED_NUMBERS_MAX = 1024
+QUANTILE_LABELS = tuple(("quantile", f"{quantile:g}") for quantile in QUANTILES)
 EXPONENT_MIN, EXPONENT_END = -4, 6
 """The range of decimal exponents outside which Go switches to scientific notation."""
 PROCESS_METRICS = {
@@ -46,12 +50,20 @@ def value_line(name: str, labels: Labels, value: float, suffix: str = "") -> str
     return f"{name}{suffix}{_series_labels(labels)} {format_go_number(value)}"
 
 
+def line_prefixes(keys: Iterable[tuple[str, Labels]]) -> list[tuple[str, list[str]]]:
+    """Return each run of series that have one name, as that name and the series' lines without their values."""
+    runs = []
+    for metric_name, run in groupby(keys, itemgetter(0)):
+        name = sanitize_name(metric_name)
+        runs.append((metric_name, [f"{name}{_series_labels(labels)} " for _, labels in run]))
+    return runs
+
+
 def summary_lines(name: str, labels: Labels, quantiles: Sequence[float], total: float, count: int) -> list[str]:
     """Return the lines of a summary: the quantiles, then `_sum` and `_count`."""
     lines = []
-    for quantile, value in zip(QUANTILES, quantiles, strict=True):
-        label_block = _label_block([*_render_labels(labels), f'quantile="{quantile:g}"'])
-        lines.append(f"{name}{label_block} {format_go_number(value)}")
+    for quantile_label, value in zip(QUANTILE_LABELS, quantiles, strict=True):
+        lines.append(value_line(name, (*labels, quantile_label), value))
     lines.append(value_line(name, labels, total, "_sum"))
     lines.append(value_line(name, labels, count, "_count"))
     return lines
@@ -78,7 +90,7 @@ def _render_family(name: str, family: Family) -> str:
         nan_quantiles = [math.nan] * len(QUANTILES)
         lines = summary_lines(name, (), nan_quantiles, 0, 0) if family.kind == "summary" else [value_line(name, (), 0)]
     help_text = family.help.replace("\\", "\\\\").replace("\n", "\\n")
-    return f"# HELP {name} {help_text}\n# TYPE {name} {family.kind}\n" + "".join(f"{line}\n" for line in lines)
+    return "\n".join([f"# HELP {name} {help_text}", f"# TYPE {name} {family.kind}", *lines, ""])
 
 
 @lru_cache(maxsize=CACHED_LABELS_MAX)
@@ -98,6 +110,7 @@ def _escape_label_value(value: str) -> str:
     return value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
 
 
+@lru_cache(maxsize=CACHED_NUMBERS_MAX)  # most values are small counts of instances
 def format_go_number(value: float) -> str:
     """Format a number like Go's `strconv.FormatFloat(value, 'g', -1, 64)`."""
     if math.isnan(value):

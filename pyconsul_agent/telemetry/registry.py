@@ -188,6 +188,8 @@ class Registry:
         self._gauges: dict[Key, tuple[float, int]] = {}
         self._sampled_gauges: dict[Key, float] = {}
         """The gauges that the last `replace_gauges` set."""
+        self._sampled_prefixes: list[tuple[str, list[str]]] | None = None
+        """Their Prometheus lines without the values, from the first scrape since their keys last changed."""
         self._ticks = SliceClock()
         self._null_series = Series("c", ("", ()), None)
         """A series that discards the values of filtered or excess series."""
@@ -237,6 +239,8 @@ class Registry:
         while len(gauges) + len(self._gauges) > SERIES_MAX:
             gauges.popitem()
             self.dropped += 1
+        if self._sampled_prefixes is not None and list(gauges) != list(self._sampled_gauges):
+            self._sampled_prefixes = None
         self._sampled_gauges = gauges
         self._current_interval().gauges.update(gauges)
         if self._emit is not None:
@@ -282,14 +286,20 @@ class Registry:
             for metric in self._declared
         }
 
-        def family(key: Key, kind: str) -> tuple[str, list[str]]:
-            name = text_format.sanitize_name(key[0])
+        def family(metric_name: str, kind: str) -> tuple[str, list[str]]:
+            name = text_format.sanitize_name(metric_name)
             return name, families.setdefault(name, text_format.Family(kind, name)).lines
 
-        retained_gauges = {key: value for key, (value, updated_at) in self._gauges.items() if updated_at >= cutoff_s}
-        for key, value in (retained_gauges | self._sampled_gauges).items():
-            name, lines = family(key, "gauge")
-            lines.append(text_format.value_line(name, key[1], value))
+        for key, (value, updated_at) in self._gauges.items():
+            if updated_at >= cutoff_s and key not in self._sampled_gauges:
+                name, lines = family(key[0], "gauge")
+                lines.append(text_format.value_line(name, key[1], value))
+        if self._sampled_prefixes is None:
+            self._sampled_prefixes = text_format.line_prefixes(self._sampled_gauges)
+        numbers = map(text_format.format_go_number, self._sampled_gauges.values())
+        for metric_name, prefixes in self._sampled_prefixes:
+            _, lines = family(metric_name, "gauge")
+            lines += [prefix + next(numbers) for prefix in prefixes]
         for kind, rows in self._series.items():
             for series in rows.values():
                 aggregate = series.current
@@ -298,7 +308,7 @@ class Registry:
                 # A counter is shown at 0 as soon as it exists, or `increase()` would miss its first rise.
                 if not count and kind != "c":
                     continue
-                name, lines = family(series.key, "counter" if kind == "c" else "summary")
+                name, lines = family(series.key[0], "counter" if kind == "c" else "summary")
                 if kind == "c":
                     lines.append(text_format.value_line(name, series.key[1], total))
                 else:

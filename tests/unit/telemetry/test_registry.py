@@ -245,3 +245,11 @@ def test_sampled_and_other_gauges_share_one_limit():
     assert len(gauges) == SERIES_MAX
     assert {"Name": "consul.first", "Value": 2, "Labels": {}} in gauges
     assert registry.dropped == 2
+
+
+def test_each_scrape_pairs_sampled_values_with_their_own_labels():
+    _, registry = make(retention_s=60.0)
+    for counts in ({"a": 1, "b": 2}, {"a": 3, "b": 2}, {"b": 2, "a": 3}, {"b": 2, "c": 4}, {"c": 5}):
+        registry.replace_gauges([("instances", count, {"service": name}) for name, count in counts.items()])
+        lines = registry.prometheus().splitlines()[2:]
+        assert lines == [f'consul_instances{{service="{name}"}} {count}' for name, count in counts.items()]
