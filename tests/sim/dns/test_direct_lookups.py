@@ -12,6 +12,7 @@ from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.session import BURST_S
+from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.telemetry.registry import Series
 from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import ROOT, rule
@@ -99,6 +100,10 @@ def counted(monkeypatch):
         if any(part in series.key[0] for part in (".dns.", ".rpc.query", ".health.", ".acl.blocked")):
             counts[series.key] += 1
 
+    def is_counted_read(dispatcher, name, is_read=Dispatcher.is_read):
+        return name != "Status.Leader" and is_read(dispatcher, name)  # the client polls this in the background
+
+    monkeypatch.setattr(Dispatcher, "is_read", is_counted_read)
     monkeypatch.setattr(Series, "add", add)
     monkeypatch.setattr(Series, "add_ones", add)
     return counts
