@@ -57,6 +57,7 @@ class PendingResult(Generic[T]):
                     self._waiter = task
                     yield self
                 else:
+                    del task  # the traceback of its cancellation refers to this frame
                     self._waiter = self._loop.create_future()
                     yield from self._waiter
             finally:

@@ -4,10 +4,13 @@ import asyncio
 import gc
 import types
 from collections import Counter, deque
+from functools import partial
 
 import pytest
 
 from conformance.dns.replies import packet
+from pyconsul_agent.agent.cache_table import CACHE_ENTRIES_MAX, CacheLimits
+from pyconsul_agent.app import factories
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.gc_pause import pause_gc
 from tests.sim.enrollment_support import simulate
@@ -59,9 +62,9 @@ async def use_name(site, node, name):
     session = (await site.ok("PUT /v1/session/create", {"Name": name, "TTL": "30s"}, at=node))["ID"]
     await site.ok(f"PUT /v1/kv/{name}?acquire={session}", "1", at=node)
     for path, reader in (
+        (f"catalog/service/{name}?cached", secret),
         (f"health/service/{name}?passing", secret),
         (f"health/service/{name}?passing", site.admin),
-        (f"catalog/service/{name}?cached", secret),
         (f"kv/{name}?raw", site.admin),
     ):
         await api.ok(f"GET /v1/{path}", token=reader)
@@ -112,7 +115,10 @@ def long_lived_counts():
 
 
 @pytest.mark.heavy
-def test_no_object_is_left_behind_for_each_name():
+@pytest.mark.parametrize("cache_entries_max", [CACHE_ENTRIES_MAX, 2], ids=["entries expire", "entries are evicted"])
+def test_no_object_is_left_behind_for_each_name(monkeypatch, cache_entries_max):
+    monkeypatch.setattr(factories, "CacheLimits", partial(CacheLimits, entries_max=cache_entries_max))
+
     async def scenario(site):
         site.flags = {"ports": {"dns": 8600}, "present_version": "latest", "log_level": "INFO"}
         nodes = [await site.found(), await site.join(await site.token())]
