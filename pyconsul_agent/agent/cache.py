@@ -292,7 +292,7 @@ class Cache:
             if entry.error is not None:
                 if entry.allows_stale_on_error(request, now):
                     return _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
-                raise entry.error.with_traceback(None)
+                raise _copy_error(entry.error)
             if entry.gone:
                 if request.min_query_index:
                     request = with_wait(request, deadline - asyncio.get_running_loop().time())
@@ -492,6 +492,18 @@ class Cache:
 def _may_use_entry(caller: ResolvedToken, authorizer: Authorizer | None) -> bool:
     """Return whether this caller may still use an entry that was created with the permissions in `authorizer`."""
     return caller.authorizer is authorizer or caller.down_policy == "allow"
+
+
+def _copy_error(error: ConsulError) -> ConsulError:
+    """Return an equal error that a waiting caller can raise.
+
+    The entry's own error would get a traceback that refers to the entry, which would then outlive its eviction.
+    `copy.copy` calls the constructor, whose arguments differ from `args` in some subclasses.
+    """
+    kind = type(error)
+    copy = kind.__new__(kind, *error.args)
+    vars(copy).update(vars(error))
+    return copy
 
 
 def _mark_connected(entry: CacheEntry) -> None:

@@ -24,6 +24,7 @@ BOUNDED = {
     "ChangedNodes._recent_node_keys",
     "Instruments.recorder",
     "Journal._tail",
+    "Journal._tail_sizes",
     "JournalFiles._indexes",
     "LockDelays._expires_at",
     "LogStream._backlog",
@@ -75,7 +76,10 @@ async def use_name(site, node, name):
     await site.ok(f"DELETE /v1/kv/{name}", at=node)
     await site.ok("PUT /v1/catalog/deregister", {"Node": name}, at=node)
     await api.ok(f"PUT /v1/agent/service/deregister/{name}", token=secret)
+    watcher = asyncio.create_task(api.ask(f"GET /v1/catalog/service/{name}?cached&index=9999999", token=secret))
+    await asyncio.sleep(1)
     await site.ok(f"DELETE /v1/acl/token/{token['AccessorID']}", at=node)
+    assert (await watcher).status == 403
 
 
 def attributes_of(value):
