@@ -15,6 +15,7 @@ RELEASES = {
     "0.6.0": "c814537",
     "0.7.0": "dcf0a94",
     "0.8.0": "9bcb8c6",
+    "0.9.0": "44236ce",
 }
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
