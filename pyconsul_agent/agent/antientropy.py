@@ -45,7 +45,7 @@ from pyconsul_agent.structs.methods import (
     HEALTH_NODE_CHECKS,
 )
 from pyconsul_agent.structs.observations import OWN_NODE_KEY
-from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest
+from pyconsul_agent.structs.requests import DeregisterRequest, NodeSpecificRequest, RegisterRequest
 from pyconsul_agent.wire.netrpc import strip_error_prefixes
 
 INTERVAL_S = 60.0
@@ -435,7 +435,19 @@ class AntiEntropy:
         if isinstance(write.request, DeregisterRequest):
             await self._deregister(write.request)
         else:
-            await self._caller.call(CATALOG_REGISTER, write.request)
+            await self._register(write.request, is_for_node=write.node)
+
+    async def _register(self, request: RegisterRequest, *, is_for_node: bool) -> None:
+        """Send a registration. If neither its token nor the agent's may update the node, leave the node as it is.
+
+        While the node is out of sync, the write of a service or check updates it too, which needs `node:write`.
+        """
+        try:
+            await self._caller.call(CATALOG_REGISTER, request)
+        except Refused:
+            if is_for_node or request.skip_node_update or not self.is_node_denied:
+                raise
+            await self._caller.call(CATALOG_REGISTER, replace(request, skip_node_update=True))
 
     async def _deregister(self, request: DeregisterRequest) -> None:
         """Deregister with the registration's token, and if that is refused, with the agent's.

@@ -3,6 +3,8 @@
 import asyncio
 import json
 
+import pytest
+
 from pyconsul_agent.config import build
 from tests.support.acl_cluster import rule, simulate
 
@@ -105,5 +107,25 @@ def test_leaving_agent_logs_no_acl_error_and_does_not_reregister():
         await leave_task
         assert [line for line in site.log if "blocked by ACLs" in line] == []
         assert await server.ok("GET /v1/catalog/node/client") is None
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("node_access", "rack"), [("read", None), ("write", "a")])
+def test_full_sync_without_an_agent_token_writes_what_each_token_allows(node_access, rack):
+    async def scenario(site):
+        server = await site.server()
+        secret = await server.token(WEB + rule("node", "client", node_access))
+        check = {"name": "up", "ttl": "1h", "service_id": "web", "token": await server.token(WEB)}
+        services = [{"name": name, "token": secret} for name in ("db", "web")]
+        client = await site.client(server, tokens={"agent": ""}, node_meta={"rack": "a"})
+        client.node.kill()
+        client.node.flags.update(build.check({"services": services, "checks": [check]})[0])
+        client.node.start()
+        await asyncio.sleep(5)
+        listed = await server.ok("GET /v1/catalog/node/client")
+        assert list(listed["Services"]) == ["web"]
+        assert (listed["Node"]["Meta"] or {}).get("rack") == rack
+        assert [row["CheckID"] for row in await server.ok("GET /v1/health/checks/web")] == ["up"]
 
     simulate(scenario)
