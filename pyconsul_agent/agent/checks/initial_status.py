@@ -65,7 +65,7 @@ def initial_status(check: CheckType, service_id: str, origin: Origin, past: Past
     """Return the status that a check starts with."""
     # compat: in Consul, a check that moves to another service takes its status along.
     if past.running is not None and past.running.service_id == service_id:
-        return _continued_status(check, origin, past.running)
+        return _continued_status(check, origin, past.running, now_unix)
     report = past.saved_report
     if report is not None and report.service_id in (None, service_id):
         restored = _restored_report(report, seconds(check.ttl), now_unix, past.excused_s)
@@ -78,19 +78,23 @@ def initial_status(check: CheckType, service_id: str, origin: Origin, past: Past
     return CheckStatus(check.status or CRITICAL)
 
 
-def _continued_status(check: CheckType, origin: Origin, running: RunningCheck) -> CheckStatus:
+def _continued_status(check: CheckType, origin: Origin, running: RunningCheck, now_unix: float) -> CheckStatus:
     """Return the status of a check that replaces a running one. compat: Consul always starts the TTL again."""
     current = running.current
     if origin is Origin.STATUS_REQUEST and check.status not in ("", running.definition.status):
         return CheckStatus(check.status)
     if check.ttl <= 0:
         return CheckStatus(current.status, current.output)
-    if current.report is not None:
-        return replace(current, report=_with_ttl(current.report, seconds(check.ttl)))
+    ttl_s = seconds(check.ttl)
     is_repeated_request = origin in (Origin.REQUEST, Origin.STATUS_REQUEST) and check == running.definition
-    if is_repeated_request:  # some programs never report, and repeat their registration instead
-        return replace(current, age_s=0.0)
-    return current
+    if current.report is None:
+        # Some programs never report, and repeat their registration instead.
+        return replace(current, age_s=0.0) if is_repeated_request else current
+    if is_repeated_request and ttl_s <= HEARTBEAT_TTL_S_MAX:
+        # The program has restarted, and counts the time to its first heartbeat from now.
+        renewed_report = replace(current.report, reported=int(now_unix))
+        return replace(current, age_s=0.0, report=_with_ttl(renewed_report, ttl_s))
+    return replace(current, report=_with_ttl(current.report, ttl_s))
 
 
 def _restored_report(report: TTLState, ttl_s: float, now_unix: float, excused_s: float) -> CheckStatus | None:
@@ -105,6 +109,9 @@ def _restored_report(report: TTLState, ttl_s: float, now_unix: float, excused_s:
     if age_s - excused_s >= ttl_s:
         return None
     report = _with_ttl(replace(report, reported=reported), ttl_s)
+    if ttl_s <= HEARTBEAT_TTL_S_MAX:
+        # A heartbeat may have found no agent. The report keeps its own time, so repeated restarts do not add up.
+        age_s = 0.0
     return CheckStatus(report.status, report.output, age_s, report.output, report)
 
 

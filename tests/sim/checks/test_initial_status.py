@@ -55,12 +55,12 @@ def status(api):
 
 
 async def expiry_time(api):
-    await api.node.cluster.until("it expires", lambda: status(api) == "critical", 200)
+    await api.node.cluster.until("it expires", lambda: status(api) == "critical", 700)
     return asyncio.get_running_loop().time()
 
 
 @pytest.mark.parametrize("source", ["check", "service", "file", "service in a file"])
-@pytest.mark.parametrize(("ttl_s", "stop_s"), [(15, None), (60, 35)])
+@pytest.mark.parametrize(("ttl_s", "stop_s"), [(15, None), (601, 35)])
 def test_report_lasts_for_the_new_ttl_from_its_own_time(source, ttl_s, stop_s):
     async def scenario(api):
         await define(api, source, ttl="30s")
@@ -74,14 +74,39 @@ def test_report_lasts_for_the_new_ttl_from_its_own_time(source, ttl_s, stop_s):
     with_agent(scenario)
 
 
-def test_planned_restarts_add_only_one_grace():
+@pytest.mark.parametrize(("source", "ttl_s", "is_planned"), [("check", 600, False), ("file", 30, True)])
+def test_heartbeat_gets_a_whole_ttl_from_the_start_of_its_agent(source, ttl_s, is_planned):
     async def scenario(api):
-        await define(api, "check", ttl="60s")
+        await define(api, source, ttl=f"{ttl_s}s")
+        reported_at = await report(api)
+        await asyncio.sleep(25)
+        await restart(api, after_s=10, is_planned=is_planned)
+        assert await expiry_time(api) - reported_at == pytest.approx(35 + ttl_s, abs=1)
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize("is_planned", [False, True])
+def test_repeated_restarts_do_not_keep_a_heartbeat_passing(is_planned):
+    async def scenario(api):
+        await define(api, "check", ttl="30s")
+        await report(api)
+        for expected in ("passing", "critical"):
+            await asyncio.sleep(20)
+            await restart(api, is_planned=is_planned)
+            assert status(api) == expected
+
+    with_agent(scenario)
+
+
+def test_planned_restarts_add_only_one_grace_to_a_periodic_job():
+    async def scenario(api):
+        await define(api, "check", ttl="601s")
         reported_at = await report(api)
         for _ in range(2):
             await asyncio.sleep(20)
             await restart(api, is_planned=True)
-        assert await expiry_time(api) - reported_at == pytest.approx(60 + RESTART_GRACE_S - 0.4, abs=0.7)
+        assert await expiry_time(api) - reported_at == pytest.approx(601 + RESTART_GRACE_S - 0.4, abs=0.7)
 
     with_agent(scenario)
 
@@ -129,17 +154,45 @@ def test_only_a_different_status_changes_an_existing_check(version, expected):
     with_agent(scenario, present_version=version)
 
 
-def test_repeated_registration_renews_only_a_check_without_a_report():
+@pytest.mark.parametrize("source", ["check", "service"])
+def test_repeated_registration_renews_a_heartbeat_before_and_after_a_restart(source):
     async def scenario(api):
         async def keep_registering():
             for _ in range(3):
-                await define(api, "service", ttl="5s", status="passing")
-                await asyncio.sleep(3)
+                await define(api, source, ttl="10s", status="passing")
+                await asyncio.sleep(6)
+            assert status(api) == "passing"
 
         await keep_registering()
-        assert status(api) == "passing"
         await report(api)
         await keep_registering()
+        await restart(api)
+        await keep_registering()
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize(("source", "ttl_s", "lasts_s"), [("service", 30, 50), ("file", 30, 30), ("service", 601, 601)])
+def test_unchanged_definition_renews_only_a_heartbeat_and_only_over_http(source, ttl_s, lasts_s):
+    async def scenario(api):
+        await define(api, source, ttl=f"{ttl_s}s")
+        reported_at = await report(api)
+        await asyncio.sleep(20)
+        await define(api, source, ttl=f"{ttl_s}s")
+        assert await expiry_time(api) - reported_at == pytest.approx(lasts_s, abs=0.7)
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize(("verb", "wait_s"), [("pass", 31), ("fail", 1)])
+def test_expired_or_failed_heartbeat_is_not_revived(verb, wait_s):
+    async def scenario(api):
+        await define(api, "service", ttl="30s", status="passing")
+        await api.ok(f"PUT /v1/agent/check/{verb}/job")
+        await asyncio.sleep(wait_s)
+        await define(api, "service", ttl="30s", status="passing")
+        assert status(api) == "critical"
+        await restart(api, is_planned=True)
         assert status(api) == "critical"
 
     with_agent(scenario)
