@@ -291,6 +291,8 @@ class Agent:
         self._log.info(options.presented.summary)
         if (excused_s := self._restart.excused_s) > 0:
             self._registry.begin_restart(excused_s)
+            if not isinstance(self.delegate, ClientNode):
+                self.delegate.spare_unknown_nodes(RESTART_GRACE_S - excused_s)
         with add_error_locations(options.origins):
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.saved_statuses.load()

@@ -415,6 +415,12 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         await sleep(NEW_FOUNDER_PERIOD_S)
         self._readiness.is_new_founder = False
 
+    def spare_unknown_nodes(self, duration_s: float) -> None:
+        """Leave the nodes that gossip does not know unchanged for a while, after this server's planned restart."""
+        # A client announces its restart and stops. All servers restart too, and forget the client. One of them is
+        # elected before the client is back, and would deregister it as reaped, which ends its sessions.
+        self._leader.reaps_from = asyncio.get_running_loop().time() + duration_s
+
     async def wait_restored(self) -> None:
         """Wait until the state from disk has been restored."""
         await self._raft.wait_restored()

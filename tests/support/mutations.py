@@ -415,6 +415,7 @@ MUTANTS = (
     Mutant("replaying_server_trusts_its_tables", "server/acl/startup.py", "return not self._leader_has_acls_off()", "return False", "current tokens"),
     Mutant("old_tables_fill_the_token_cache", "server/acl/resolver.py", "if self._startup.is_over:", "if True:", "current tokens"),
     Mutant("replay_ends_at_an_old_index", "runtime/raft/status.py", "self._applier.idle_index", "self._applier.index", "current tokens"),
+    Mutant("restarted_leader_reaps_during_the_grace", "server/leader/reconcile.py", "if not may_reap:", "if False:", "planned restarts"),
     Mutant("grace_never_ends", "swim/members.py", "now + RESTART_GRACE_S", "now + 1e6", "planned restarts"),
     # --- the Python client's locks and elections ----------------------------------------------------------------
     Mutant("holder_has_no_time_to_stop", "api/holds.py", "self._guaranteed_s - terms.margin_s", "self._guaranteed_s", "candidates"),

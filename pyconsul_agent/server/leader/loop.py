@@ -80,6 +80,8 @@ class LeaderLoop:
         self._task: asyncio.Task[None] | None = None
         self.ready = False
         """Whether this server is the leader and is ready to serve consistent reads."""
+        self.reaps_from = 0.0
+        """The event loop's time from which nodes that gossip does not know count as gone."""
 
     def leadership(self, is_leader: bool, term: int) -> None:
         """Start or stop the duties when raft reports that this server has gained or lost leadership."""
@@ -223,10 +225,11 @@ class LeaderLoop:
         await self._reassert()
         self._events_overflowed = False
         started_at = loop.time()
-        await self._reconciler.reconcile_all(self._members())
+        may_reap = started_at >= self.reaps_from
+        await self._reconciler.reconcile_all(self._members(), may_reap=may_reap)
         self._measure("leader.reconcile", loop.time() - started_at)
         self._start_deferred_duties()
-        deadline = loop.time() + RECONCILE_INTERVAL_S
+        deadline = loop.time() + RECONCILE_INTERVAL_S if may_reap else self.reaps_from
         while not self._events_overflowed and (remaining_s := deadline - loop.time()) > 0:
             try:
                 async with timeout(remaining_s):

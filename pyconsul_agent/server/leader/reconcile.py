@@ -87,8 +87,8 @@ class Reconciler:
         self._unknown_since: dict[bytes, float] = {}
         """The catalog nodes that gossip did not know at the last full reconcile, by folded name."""
 
-    async def reconcile_all(self, members: Sequence[Member]) -> None:
-        """Reconcile each member, then treat catalog nodes that gossip does not know as reaped."""
+    async def reconcile_all(self, members: Sequence[Member], *, may_reap: bool = True) -> None:
+        """Reconcile each member. If `may_reap`, then treat catalog nodes that gossip does not know as reaped."""
         alive_members = [
             member for member in members if member.status in ALIVE_STATUSES and not self._is_refused(member)
         ]
@@ -102,6 +102,8 @@ class Reconciler:
         for member in members:
             member_names.add(fold(member.name))
             await self.reconcile_member(member)
+        if not may_reap:
+            return
         nodes = [node for node in self._store().tables.nodes.scan() if fold(node.node) not in member_names]
         unknown_nodes = {fold(node.node): node for node in nodes if self._serf_check(node.node) is not None}
         self._unknown_since = {name: self._unknown_since.get(name, self._now()) for name in unknown_nodes}

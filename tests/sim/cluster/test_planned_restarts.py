@@ -98,6 +98,28 @@ def test_client_keeps_its_session_while_the_leader_restarts_too():
     run_example(scenario)
 
 
+@pytest.mark.parametrize("is_planned", [True, False])
+def test_only_a_planned_restart_of_the_servers_gives_an_absent_client_the_grace(is_planned):
+    async def scenario(run):
+        await asyncio.sleep(15)
+        session = await run.session("client1")
+        signaled_at = run.world.loop.time()
+        if is_planned:
+            await asyncio.gather(*(node.stop(for_restart=True) for node in run.nodes.values()))
+        else:
+            for node in run.nodes.values():
+                node.kill()
+        await asyncio.gather(*(start(run, node) for name, node in run.nodes.items() if name != "client1"))
+        await run.cluster.ready()
+        ends_at = signaled_at + 15 if is_planned else run.world.loop.time()
+        async with asyncio.timeout_at(ends_at + 1):
+            while await run.json("server1", f"/v1/session/info/{session}"):
+                await asyncio.sleep(0.1)
+        assert run.world.loop.time() >= ends_at
+
+    run_example(scenario)
+
+
 @pytest.mark.parametrize("role", ["client", "follower", "leader"])
 def test_cut_off_agent_fails_its_consistent_waits_in_a_restart(role):
     async def scenario(run):

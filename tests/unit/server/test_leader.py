@@ -60,7 +60,7 @@ class Reconciler:
     def __init__(self, *errors):
         self.errors = list(errors)
 
-    async def reconcile_all(self, members):
+    async def reconcile_all(self, members, *, may_reap):
         if self.errors:
             raise self.errors.pop(0)
 
@@ -129,7 +129,7 @@ def test_deferred_tasks_start_after_reconcile_and_restart_on_restore():
     order = []
 
     class Reconciling:
-        async def reconcile_all(self, members):
+        async def reconcile_all(self, members, *, may_reap):
             await asyncio.sleep(1.0)
             order.append("reconciled")
 
