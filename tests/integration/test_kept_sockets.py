@@ -1,6 +1,7 @@
 """A real agent's sockets pass to its next process, or close at the deadline. It survives HUP and USR1."""
 
 import http.client
+import json
 import signal
 import socket
 from contextlib import ExitStack, closing
@@ -77,6 +78,24 @@ def test_held_writes_are_dropped_if_their_sender_has_hung_up(agent):
         assert reader.getresponse().read() == b"blue"
         hang_up(idle, "PUT", "/v1/kv/color?cas=0")
         assert idle.getresponse().read() == b"false"
+
+
+def test_held_destruction_of_a_session_outlives_its_sender(agent):
+    with connect(agent) as reader, connect(agent) as sender:
+
+        def ask(method, path):
+            reader.request(method, path)
+            return json.load(reader.getresponse())
+
+        agent.wait_leader()
+        session = ask("PUT", "/v1/session/create")["ID"]
+        stop_with_open_connection(agent, reader)
+        sender.request("PUT", f"/v1/session/destroy/{session}")
+        sender.close()
+        agent.start()
+        assert reader.getresponse().read() == b"blue"
+        wait_for(lambda: ask("GET", "/v1/session/list") == [], "the session ends")
+    assert "[ERROR]" not in agent.out
 
 
 def test_connections_that_piled_up_do_not_count_toward_their_clients_limit(agent):

@@ -41,7 +41,8 @@ class Sessions(ServerHandlers):
     def routes(self) -> list[Route]:
         return [
             Route("/v1/session/create", (("PUT", self.create),), SESSION_WRITE),
-            Route("/v1/session/destroy/", (("PUT", self.destroy),), SESSION_WRITE),
+            # A session's ID is never used again. If this write were dropped, the session's locks might stay forever.
+            Route("/v1/session/destroy/", (("PUT", self.destroy),), SESSION_WRITE, outlives_sender=True),
             Route("/v1/session/renew/", (("PUT", self.renew),), SESSION_WRITE),
             Route("/v1/session/info/", (("GET", self.info),), SESSION_READ, blocking=True),
             Route("/v1/session/node/", (("GET", self.node),), SESSION_READ, blocking=True),

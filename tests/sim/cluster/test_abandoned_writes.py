@@ -43,6 +43,27 @@ def test_write_that_waits_for_a_leader_is_dropped_and_a_read_is_served():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("hang_up", ["close", "abort"])
+def test_held_destruction_of_a_session_outlives_its_sender(hang_up):
+    async def scenario(site):
+        flags = {"server": True, "bootstrap_expect": 2, "retry_join": ["10.0.0.11"]}
+        first, second = await site.agent("first", **flags), await site.agent("second", **flags)
+        session = (await first.ok("PUT /v1/session/create", {"NodeChecks": []}))["ID"]
+        second.node.kill()
+        await asyncio.sleep(3)
+        _, writer = await open_stream(site.env.net, first.node.ip, HTTP_PORT, timeout_s=1)
+        writer.write(encode(first.node.ip, "PUT", f"/v1/session/destroy/{session}", b"", token=ROOT, keep_alive=True))
+        await asyncio.sleep(0.2)
+        getattr(writer.transport, hang_up)()
+        await asyncio.sleep(1)
+        second.node.start()
+        await asyncio.sleep(7)
+        assert await first.ok("GET /v1/session/list") == []
+        assert [line for line in site.log if "Response not completed" in line] == []
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("line", ["DELETE /v1/kv/job", "PUT /v1/agent/service/deregister/web"])
 def test_write_that_waits_for_a_replay_is_dropped(line):
     async def scenario(site):

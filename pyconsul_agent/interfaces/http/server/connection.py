@@ -181,15 +181,22 @@ class Connection(TimedProtocol):
         self._set_deadline(self._server.timeouts.idle_s)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        if self._admitted:
-            self._server.release(self, self._client_address)
         self._cancel_timers()
         self._request_queue.clear()
         self._fail_body(truncated_body_error())
         self._drop_reader()
         self.resume_writing()
+        if self._job is not None and isinstance(self._in_progress, Head) and self._in_progress.outlives_sender:
+            # Until the write ends, the connection counts toward the limits, and the server's stop cancels its job.
+            self._job.add_done_callback(lambda _: self._release())
+            return
+        self._release()
         if self._job is not None:
             self._job.cancel()
+
+    def _release(self) -> None:
+        if self._admitted:
+            self._server.release(self, self._client_address)
 
     def end(self, answer: bytes = b"") -> inline.Job | None:
         """Close the connection now, and return the cancelled job, if any.
@@ -530,7 +537,7 @@ class Connection(TimedProtocol):
         stamp_of = server.pipeline.caller_stamp if head.uses_agent_cache else server.pipeline.stamp
         stamp = stamp_of(target, head.headers) if head.cacheable or head.uses_agent_cache else None
 
-        if head.method in READ_METHODS:
+        if head.method in READ_METHODS or head.outlives_sender:
             response = await server.pipeline.answer(target, request)
         elif self._has_held_requests and self._has_hung_up():
             response = server.pipeline.error_response(request, WriteAbandoned())

@@ -130,6 +130,11 @@ class Head:
         return Request(self.method, target.path, query, self.headers, body, client, self.length, self.stream)
 
     @property
+    def outlives_sender(self) -> bool:
+        """Whether the request must be completed even if its connection is closed."""
+        return isinstance(self.target, Target) and self.target.route is not None and self.target.route.outlives_sender
+
+    @property
     def is_blocking(self) -> bool:
         """Whether the request is a blocking query."""
         query = self.target.query if isinstance(self.target, Target) else None

@@ -47,6 +47,8 @@ class Route(Record):
     """Handles requests with any method, and rejects them itself. `methods` is then only documentation."""
     during_lookup: Callable[[Request], AbstractContextManager[None]] | None = None
     """Returns a context for the time in which a request waits for its token."""
+    outlives_sender: bool = False
+    """Whether a write is applied even if its sender has hung up, because it can undo no newer one (`env.senders`)."""
 
     def handler(self, method: str) -> Handler | None:
         """Return the handler for `method`, or None."""
