@@ -156,7 +156,8 @@ class EnrolledMachines(SimulatedMachines):
             node.join_token = created["Token"]
             node.start()
 
-    async def restart(self, name: str) -> None:
+    async def restart(self, name: str, *, down_s: float = 0.0) -> None:
         """Restart an agent as our unit does, except that no sockets are kept."""
         await self.cluster.nodes[name].stop(for_restart=True)
+        await asyncio.sleep(down_s)
         await self.start(name)

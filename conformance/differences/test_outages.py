@@ -3,6 +3,7 @@
 import asyncio
 import operator
 import os
+import random
 from contextlib import closing
 from functools import partial
 
@@ -10,6 +11,7 @@ import pytest
 
 from conformance.differences.agents import BINARIES, LATER
 from conformance.differences.applications import Api
+from conformance.differences.heartbeats import TTL_S, reporting_instances
 from conformance.differences.outage_machines import EnrolledMachines, RealMachines, SimulatedMachines
 from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, SERVERS, STEADY_SERVER, Scenario, table
 from pyconsul_agent.sim.world import World
@@ -25,6 +27,9 @@ AGENTS = (STEADY_SERVER, CLIENT, REMOTE_SERVER)
 UNPLANNED = ("crashes", "pauses")
 ELECTION_S = 12.0
 """The longest election timeout with the default `raft_multiplier`, and the time to abort calls to the old leader."""
+START_S = 1.0
+LATER_S = 3.0
+"""How much later than the others some agents stop or return, when all restart together."""
 
 
 def assert_as_promised(event, outcome):
@@ -85,14 +90,19 @@ def test_rolling_restarts_are_not_noticed_in_either_datacenter(seed):
         world.run(whole(SimulatedMachines(world)))
 
 
-def simulate_enrolled(seed, steady_agents, cause_events):
-    """Run all applications on the recommended cluster. Their own writes make its log take seconds to replay."""
+def simulate_enrolled(seed, steady_agents, cause_events, afterwards=None):
+    """Run all applications on the recommended cluster. Their own writes make its log take seconds to replay.
+
+    `afterwards` runs when these applications have stopped, because they need a quorum and an agent that stays up.
+    """
 
     async def whole(machines):
         await machines.enroll()
         scenario = Scenario(machines.site, pause_s=1.0, burst_pause_s=0.05)
         async with scenario.running(steady_agents, idle_s=1, busy_agents=(*SERVERS, CLIENT)):
             await cause_events(scenario, machines)
+        if afterwards is not None:
+            await afterwards(scenario, machines)
         await machines.cluster.stop()
         assert machines.cluster.bug_log_lines == []
 
@@ -100,13 +110,35 @@ def simulate_enrolled(seed, steady_agents, cause_events):
         world.run(whole(EnrolledMachines(world)))
 
 
-@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=5))
-def test_rolling_restarts_of_an_enrolled_cluster_give_no_wrong_response(seed):
+@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=20))
+def test_restarts_of_an_enrolled_cluster_lose_nothing(seed):
     async def restart_servers(scenario, machines):
         for name in SERVERS:
             assert_as_promised(f"{name} restarts", await scenario.observe(partial(machines.restart, name)))
 
-    simulate_enrolled(seed, (CLIENT,), restart_servers)
+    async def restart(machines, name, is_signaled_late, starts_late):
+        await asyncio.sleep(LATER_S if is_signaled_late else 0)
+        await machines.restart(name, down_s=START_S + LATER_S if starts_late else START_S)
+
+    async def restart_together(scenario, machines):
+        names = (*SERVERS, CLIENT)
+        choices = random.Random(seed)
+        site = machines.site
+        async with reporting_instances(site, names) as instances:
+            rounds = [([], SERVERS), ([], [CLIENT]), (choices.sample(names, 2), choices.sample(names, 2))]
+            for signaled_late, starting_late in rounds:
+                restarts = [restart(machines, name, name in signaled_late, name in starting_late) for name in names]
+                await asyncio.gather(*restarts)
+                await asyncio.sleep(TTL_S)
+                await scenario.wait_until_healthy()
+                lost = [instance.name for instance in instances if not await instance.is_listed_with_its_lock()]
+                assert lost == [], f"{signaled_late=}, {starting_late=}"
+                # With a short log, the next leader is ready before the late agents are back.
+                for name in SERVERS:
+                    await Api(site.net, site.addresses[name], token=site.token).call("GET", "/v1/snapshot?stale")
+            assert any(instance.missed_count for instance in instances)
+
+    simulate_enrolled(seed, (CLIENT,), restart_servers, restart_together)
 
 
 @pytest.mark.long
