@@ -9,7 +9,17 @@ import queue
 import pytest
 from pydantic import BaseModel
 
-from pyconsul_agent import Consul, ConsulError, LockLost, LockTimeout, NoInstance, PermissionDenied, WebService, sync
+from pyconsul_agent import (
+    Check,
+    Consul,
+    ConsulError,
+    LockLost,
+    LockTimeout,
+    NoInstance,
+    PermissionDenied,
+    WebService,
+    sync,
+)
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 pytestmark = pytest.mark.long
@@ -131,6 +141,14 @@ def test_web_service_survives_token_change_and_consul_outage(agent, client, admi
         assert client.pick("web") == ("10.0.0.1", 80)
         agent.kill()
         assert client.pick("web") == ("10.0.0.1", 80)
+
+
+def test_new_code_drops_a_check_and_keeps_maintenance(client, admin):
+    checks = [Check.ttl("1h"), Check.ttl("2h")]
+    with WebService("web", checks=checks).running():
+        assert admin.send("PUT", "/v1/agent/service/maintenance/web?enable=true").status == 200
+        with WebService("web", checks=checks[:1]).running():
+            assert set(admin.agent.checks()) == {"service:web", "service:web:2", "_service_maintenance:web"}
 
 
 async def test_async_client_supports_services_elections_locks_and_settings(client):

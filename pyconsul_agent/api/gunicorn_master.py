@@ -50,8 +50,9 @@ class GunicornMaster:
             return False
         return bool(self._listener_names) and self._listener_names.isdisjoint(open_names)
 
-    def has_forked_since(self, since_uptime_s: float) -> bool:
-        """Return whether the master has a worker that was forked after the given `uptime_s()`."""
+    def workers_forked_since(self, since_uptime_s: float) -> list[int]:
+        """Return the PIDs of the master's workers that were forked after the given `uptime_s()`."""
+        pids = []
         for process in PROC.glob("[0-9]*"):
             with suppress(OSError):  # the process has exited, or is hidden
                 _, _, status = (process / "stat").read_bytes().rpartition(b")")
@@ -60,8 +61,8 @@ class GunicornMaster:
                     continue
                 started_at = int(fields[START_TIME_FIELD]) / os.sysconf("SC_CLK_TCK")
                 if started_at > since_uptime_s and self._is_worker(process):
-                    return True
-        return False
+                    pids.append(int(process.name))
+        return pids
 
     def _is_worker(self, child: Path) -> bool:
         """Return whether a child runs gunicorn. In a container, the master also adopts other programs' orphans."""

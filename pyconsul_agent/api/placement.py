@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from pyconsul_agent.api.agent import AGENT, deregister_call, register_call
@@ -80,6 +80,17 @@ class Placement:
             f"{AGENT}/service/{quote_name(self._id)}", compare, {"timeout": timeout_s}, accepted_statuses=MISSING
         )
         return await caller.perform(call)
+
+    async def remove_checks(self, caller: Caller, select: Callable[[set[str]], set[str]], timeout_s: float) -> None:
+        """Remove the checks that `select` chooses from this service's at the current agent. Raises RequestFailed."""
+
+        def own_ids(checks: Mapping[str, Any]) -> set[str]:
+            return {check_id for check_id, check in checks.items() if check["ServiceID"] == self._id}
+
+        with pin_to_agent(self.agent):
+            present_ids = await caller.perform(read_call(f"{AGENT}/checks", own_ids, {"timeout": timeout_s}))
+            for check_id in sorted(select(present_ids)):
+                await caller.perform(deregister_call("check", check_id, {"timeout": timeout_s}))
 
     async def can_return(self, caller: Caller, timeout_s: float) -> bool:
         """Return whether the service is away although the home agent could write it to the catalog again."""

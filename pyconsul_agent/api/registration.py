@@ -27,6 +27,7 @@ from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
+    from pyconsul_agent.api.deployment import Deployment
     from pyconsul_agent.api.workers import Workers
 
 RENEWALS_PER_TTL = 3
@@ -96,12 +97,21 @@ class _RegistrationBase:
     def _is_maintained(self) -> bool:
         return bool(self._pid) and not self._is_withdrawn
 
+    @property
+    def _may_register(self) -> bool:
+        """False in an old worker that finishes its requests after a reload, since it would bring old checks back."""
+        return self._is_maintained and not (self._workers is not None and self._workers.is_replaced)
+
+    @property
+    def _deployment(self) -> Deployment | None:
+        return None if self._workers is None else self._workers.deployment
+
     async def _enter(self) -> None:
         if self._pid:
             raise RuntimeError(f"{self.id} is already registered")
         self._pid = os.getpid()
         try:
-            if self._workers is not None and await self._workers.join(self._caller):
+            if self._workers is not None and await self._workers.join(self._caller, self._registration_body()):
                 self._status.move_to(self._workers)
             if self._retries_at_start:
                 await shielded(self._caller, self._register_if_possible(), IN_FLIGHT_S)
@@ -138,6 +148,7 @@ class _RegistrationBase:
                     return
             # An existing entry keeps its status and may be critical. This worker may be replaced before it renews.
             await self._renew(self._caller, STARTUP_TIMEOUT_S)
+            await self._remove_dropped_checks(self._caller, STARTUP_TIMEOUT_S)
         except RequestFailed as error:
             if not is_passing(error):
                 raise
@@ -154,6 +165,23 @@ class _RegistrationBase:
         credentials = self._connection_headers()
         await self._placement.register(caller, self._registration_body(), timeout_s)
         self._last_credentials = credentials
+        if (deployment := self._deployment) is not None:
+            deployment.save()
+
+    async def _remove_dropped_checks(self, caller: Caller, timeout_s: float) -> None:
+        """Remove the checks that only the application's earlier code had. After a failure, each renewal tries again."""
+        deployment = self._deployment
+        if deployment is None or not deployment.dropped_checks:
+            return
+        try:
+            await self._placement.remove_checks(caller, deployment.select_dropped, timeout_s)
+        except RequestFailed as error:
+            LOG.warning("cannot remove the checks that %s no longer has, retrying: %r", self.id, error)
+            return
+        # While the service is away, the home agent keeps the checks. And this worker may have left in the meantime.
+        if self._placement.agent == HOME_POSITION and self._deployment is not None:
+            deployment.dropped_checks.clear()
+            deployment.save()
 
     def _registration_body(self) -> dict[str, Any]:
         return {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
@@ -184,7 +212,7 @@ class _RegistrationBase:
                 return
 
     async def _reregister(self, caller: Caller, timeout_s: float | None) -> None:
-        if not self._is_maintained:
+        if not self._may_register:
             return
         await self._register(caller, timeout_s)
         if not self._is_maintained:  # the deregistration may have arrived first
@@ -200,6 +228,7 @@ class _RegistrationBase:
                     await shielded(caller, self._reregister(caller, timeout_s), IN_FLIGHT_S)
                 await self._renew(caller, timeout_s)
                 await self._consolidate_at_home(caller, timeout_s)
+                await self._remove_dropped_checks(caller, timeout_s)
             except ConsulError as error:
                 self._note_failure(error)
                 if isinstance(caller, BlockingCaller) and not isinstance(error, RequestFailed):
@@ -220,7 +249,7 @@ class _RegistrationBase:
             await self._renew(caller, timeout_s)  # a restarted agent has restored the check with its old status
 
     async def _return_to_home_agent(self, caller: Caller, timeout_s: float) -> None:
-        if not self._is_maintained:
+        if not self._may_register:
             return
         await self._placement.return_home(caller, self._registration_body(), timeout_s)
         if not self._is_maintained:  # the deregistration may have arrived first

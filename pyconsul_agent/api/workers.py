@@ -13,11 +13,13 @@ import os
 import struct
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
+from typing import Any
 
 from pyconsul_agent.api.blocks import walk_stack
 from pyconsul_agent.api.caller import Caller
+from pyconsul_agent.api.deployment import NOTE_SUFFIX, Deployment, namespace
 from pyconsul_agent.api.gunicorn_master import find_master, uptime_s
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
@@ -49,7 +51,8 @@ class Workers:
 
     def __init__(self, url: str, service_id: str) -> None:
         self._service_id = service_id
-        self._digest = hashlib.sha256(repr((url, service_id, _network_namespace())).encode()).hexdigest()[:32]
+        # The same URL refers to a different agent in another network namespace.
+        self._digest = hashlib.sha256(repr((url, service_id, namespace("net"))).encode()).hexdigest()[:32]
         self._path = ""
         self._held: int | None = None
         self._file: os.stat_result | None = None
@@ -62,6 +65,17 @@ class Workers:
         self._master = find_master()
         self._join_time_at_reload: float | None = None
         """The last join time when a reload stopped this worker, or None if no reload has."""
+        self._deployment: Deployment | None = None
+
+    @property
+    def deployment(self) -> Deployment | None:
+        """The comparison with other workers' registrations, while this worker is a current member of the group."""
+        return None if self._held is None or self.is_replaced else self._deployment
+
+    @property
+    def is_replaced(self) -> bool:
+        """Whether a reload has stopped this worker, and a new one has joined since."""
+        return self._join_time_at_reload is not None and self._join_time_at_reload != self._last_join_time()
 
     @property
     def has_successor(self) -> bool:
@@ -83,24 +97,29 @@ class Workers:
         new worker has joined, its lock prevents that, and a later stop signal is a real stop.
         """
         join_time = self._last_join_time()
-        if not self._has_worker_newer_than(join_time):
+        if not self._workers_newer_than(join_time):
             return False
         self._join_time_at_reload = join_time
         return True
 
     async def wait_for_reload(self, caller: Caller) -> bool:
-        """In the last old worker of a reload, wait until a new one joins. Returns False if the reload has failed.
+        """In the last old worker of a reload, wait until a new one joins. Returns False if none will.
 
-        New workers that cannot import the application never run this library, and neither does their master. Only an
-        old worker can deregister then. The other old workers do not wait, so that their memory is free for the new.
+        New workers that cannot import the application never run this library, and neither does their master. Those
+        with another ID join another group. Only an old worker can deregister then. The other old workers do not wait,
+        so that their memory is free for the new.
         """
         join_time, self._join_time_at_reload = self._join_time_at_reload, None
         if join_time is None or self._master is None or not self._unlock_as_last():
             return True
         deadline = caller.now() + RELOAD_WAIT_S
-        while self._has_worker_newer_than(join_time):
-            has_joined = self._last_join_time() != join_time
-            if has_joined or caller.now() >= deadline or not self._master.can_worker_linger():
+        while new_pids := self._workers_newer_than(join_time):
+            if self._last_join_time() != join_time:
+                return True
+            has_waited = caller.now() >= deadline
+            if self._has_id_changed(new_pids, has_waited=has_waited):
+                return False
+            if has_waited or not self._master.can_worker_linger():
                 return True
             await caller.pause(RELOAD_POLL_INTERVAL_S)
         # A new worker may have joined and handed over to its own successor since the last poll.
@@ -118,10 +137,15 @@ class Workers:
         fcntl.flock(self._held, fcntl.LOCK_UN)
         return True
 
-    def _has_worker_newer_than(self, join_time: float) -> bool:
+    def _workers_newer_than(self, join_time: float) -> list[int]:
         if self._master is None or not self.has_successor:
-            return False
-        return self._master.has_forked_since(join_time)
+            return []
+        return self._master.workers_forked_since(join_time)
+
+    def _has_id_changed(self, new_pids: list[int], *, has_waited: bool) -> bool:
+        assert self._deployment is not None, "joined"
+        lock_pattern = glob.escape(self._path).replace(self._digest, "*")
+        return self._deployment.has_id_changed(lock_pattern, new_pids, has_waited=has_waited)
 
     def _record_join_time(self) -> None:
         if self._master is not None:
@@ -139,8 +163,8 @@ class Workers:
         """The path prefix of the workers' shared instance caches, or empty if there is no lock file."""
         return self._path and f"{self._path}.instances-"
 
-    async def join(self, caller: Caller) -> bool:
-        """Join the group, first waiting for any worker that is deregistering.
+    async def join(self, caller: Caller, body: Mapping[str, Any]) -> bool:
+        """Join the group, first waiting for any worker that is deregistering. `body` is this worker's registration.
 
         Returns False if there is no lock file.
         """
@@ -153,6 +177,7 @@ class Workers:
                 self._held = self._open_locked(fcntl.LOCK_SH)
                 if self._held is not None:
                     self._file = os.fstat(self._held)
+                    self._deployment = Deployment(self._path, body)
                     self._record_join_time()
                     return True
                 await caller.pause(POLL_INTERVAL_S)
@@ -232,7 +257,7 @@ class Workers:
             yield exclusive_fd is not None
         finally:
             if exclusive_fd is not None:
-                for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path):
+                for path in (*glob.glob(f"{glob.escape(self.tables_prefix)}*"), self._path + NOTE_SUFFIX, self._path):
                     with suppress(FileNotFoundError, PermissionError):  # the file may belong to another user
                         os.unlink(path)
                 _release_lock_file(exclusive_fd)
@@ -260,11 +285,3 @@ class Workers:
 def _release_lock_file(descriptor: int) -> None:
     fcntl.flock(descriptor, fcntl.LOCK_UN)  # closing is not enough: forked children have it too
     os.close(descriptor)
-
-
-def _network_namespace() -> str:
-    """Return the Linux network namespace, because the same URL refers to a different agent in another namespace."""
-    try:
-        return os.readlink("/proc/self/ns/net")
-    except OSError:
-        return ""

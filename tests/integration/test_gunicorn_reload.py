@@ -16,17 +16,26 @@ pytestmark = [pytest.mark.process, pytest.mark.skipif(sys.platform != "linux", r
 
 APPLICATION = """
 import atexit, os, pathlib, time
-from pyconsul_agent import WebService
+from pyconsul_agent import Check, WebService
 
 atexit.register(pathlib.Path(f"{os.getpid()}.exited").touch)
 pathlib.Path(f"{os.getpid()}.importing").touch()
 while os.path.exists("hold"):
     time.sleep(0.02)
 assert not os.path.exists("fail-before-registering")
-service = WebService("shop", id="shop", ttl="10m")
+checks = [Check.ttl("1h"), Check.ttl("2h"), Check.ttl("3h", id="ready")]
+service = WebService("shop", id="shop", ttl="10m", checks=checks)
 application = service.wsgi(lambda environ, start_response: [])
 assert not os.path.exists("fail-after-registering")
 service.sync_consul.pick("stock")
+
+@atexit.register
+def drain():
+    if os.path.exists("drain"):
+        while os.path.exists("drain"):
+            time.sleep(0.02)
+        service.registration.set_status("passing")
+
 pathlib.Path(f"{os.getpid()}.ready").touch()
 """
 
@@ -45,7 +54,7 @@ def master(consul, consul_env, tmp_path, options):
     consul.service("stock", port=80)
     (tmp_path / "shop.py").write_text(APPLICATION)
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "HOME": str(tmp_path), "TMPDIR": str(tmp_path)}
-    command = [sys.executable, "-m", "gunicorn", "--workers=2", "--bind=127.0.0.1:0", *options, "shop"]
+    command = [sys.executable, "-B", "-m", "gunicorn", "--workers=2", "--bind=127.0.0.1:0", *options, "shop"]
     with subprocess.Popen(command, cwd=tmp_path, env=environ, start_new_session=True) as process:
         try:
             wait_for_workers(tmp_path, "ready", 2)
@@ -76,6 +85,49 @@ def test_reload_keeps_maintenance_and_a_stop_right_after_it_deregisters(consul, 
     kill(master.pid, signal.SIGTERM)
     wait_for_workers(tmp_path, "exited", 4)
     assert "shop" not in consul.client.agent.services()
+
+
+def deploy(master, directory, old_text, new_text):
+    """Reload with changed code, and wait until only new workers run."""
+    assert old_text in APPLICATION
+    (directory / "shop.py").write_text(APPLICATION.replace(old_text, new_text))
+    master.send_signal(signal.SIGHUP)
+    wait_for_workers(directory, "ready", 4)
+    wait_for(lambda: len(list(directory.glob("*.exited"))) == 2, "the old workers exit", timeout_s=2 * RELOAD_WAIT_S)
+
+
+def test_reload_removes_only_the_checks_that_the_code_has_dropped(consul, master, tmp_path):
+    assert consul.send("PUT", "/v1/agent/service/maintenance/shop?enable=true").status == 200
+    added = b'{"Name": "added", "ServiceID": "shop", "TTL": "1h"}'
+    assert consul.send("PUT", "/v1/agent/check/register", added).status == 200
+    deploy(master, tmp_path, "checks=checks", "checks=checks[:1]")
+    remaining = set(consul.client.agent.checks()) - {"service:stock"}
+    assert remaining == {"service:shop", "service:shop:1", "_service_maintenance:shop", "added"}
+
+
+@pytest.mark.parametrize("arguments", ['id="shop-2"', 'id="shop-2", port=81'])
+def test_reload_under_another_id_removes_only_the_old_one(consul, master, tmp_path, arguments):
+    assert consul.send("PUT", "/v1/agent/service/register", b'{"Name": "shop", "ID": "other"}').status == 200
+    deploy(master, tmp_path, 'id="shop"', arguments)
+    assert set(consul.client.agent.services()) == {"stock", "shop-2", "other"}
+    assert "ready" in consul.client.agent.checks()
+
+
+def test_draining_worker_does_not_register_its_old_checks_again(consul, master, tmp_path):
+    (tmp_path / "drain").touch()
+    (tmp_path / "shop.py").write_text(APPLICATION.replace("checks=checks", "checks=[]"))
+    master.send_signal(signal.SIGHUP)
+    wait_for_workers(tmp_path, "ready", 4)
+    assert consul.send("PUT", "/v1/agent/service/deregister/shop").status == 200
+    (tmp_path / "drain").unlink()
+    wait_for_workers(tmp_path, "exited", 2)
+    assert "ready" not in consul.client.agent.checks()
+
+
+def test_new_service_that_registers_first_does_not_replace_the_old_one(consul, master, tmp_path):
+    assert consul.send("PUT", "/v1/agent/service/maintenance/shop?enable=true").status == 200
+    deploy(master, tmp_path, "service = ", 'WebService("admin").wsgi(None); time.sleep(1); service = ')
+    assert "_service_maintenance:shop" in consul.client.agent.checks()
 
 
 def test_reload_during_an_outage_keeps_the_saved_instances(consul, master, tmp_path):

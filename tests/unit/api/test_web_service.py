@@ -53,6 +53,17 @@ async def test_only_last_worker_deregisters_service(consul, tmp_path, monkeypatc
     assert not list(tmp_path.glob("*.lock"))
 
 
+async def test_dropped_check_stays_if_another_service_has_taken_it(consul, tmp_path, monkeypatch):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    moved = Check.ttl("1h", id="moved")
+    old = WebService("web", url=consul.url, checks=[Check.ttl("1h"), moved])
+    other = WebService("other", url=consul.url, checks=[moved])
+    new = WebService("web", url=consul.url)
+    async with old.lifespan(), other.lifespan(), new.lifespan():
+        assert set(await new.consul.agent.checks()) == {"service:web", "service:other", "moved"}
+    assert not list(tmp_path.glob("*.lock*"))
+
+
 async def test_service_runs_without_temp_directory_but_cannot_detect_other_workers(
     consul, tmp_path, monkeypatch, caplog
 ):
