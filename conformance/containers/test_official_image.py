@@ -132,6 +132,7 @@ SCRIPTS = {
     "trap-behind-sleep": f"{AGENT} & trap 'kill $!; wait; exit' TERM; while kill -0 $!; do sleep 3; done",
     "trap-beside-a-loop": f"while :; do sleep 0.5; done & trap exit TERM; {AGENT}; echo ended",
     "trap-that-only-waits": f"trap wait TERM; {AGENT} & wait",
+    "trap-that-waits-for-a-pipeline": f"trap wait TERM; {AGENT} | tee /tmp/log & wait",
     "other-user": "exec docker-entrypoint.sh agent -bind=127.0.0.1",
 }
 
