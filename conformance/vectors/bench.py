@@ -12,6 +12,7 @@ from typing import Any
 
 from conformance.vectors.check_fsm import log as recorded_log
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.interfaces.http import catalog, config, connect, coordinate, health, intention, kv, operator, query
 from pyconsul_agent.interfaces.http import session as sessions
@@ -45,6 +46,9 @@ from pyconsul_agent.state.store import Store
 
 class Silent:
     """A logger that discards everything except errors, which fail the comparison."""
+
+    def __init__(self) -> None:
+        self.defects = DefectRecord(lambda: 0)
 
     def event(self, name: str, /, **fields: object) -> None:
         """Discard the event."""

@@ -25,6 +25,7 @@ from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.cache_budget import MIB, CacheBudget
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
@@ -341,7 +342,7 @@ class Cache:
     def _on_fetch_done(self, slot: _FetchSlot, task: asyncio.Task[None]) -> None:
         slot.task = None
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._log.error("Cache fetch failed", error=f"{type(error).__name__}: {error}")
+            log_failure(self._log, "Cache fetch failed", error)
             self._table.record_failure(slot.entry, RPCError("internal error"), self._clock.monotonic())
         slot.fetches.notify()
 

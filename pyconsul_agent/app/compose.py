@@ -43,6 +43,7 @@ from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.defects import EXPECTED_ERRORS, summarize
 from pyconsul_agent.env.memory import AgentMemory, read_memory_limit
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.shortcuts import has_shortcuts
@@ -658,8 +659,9 @@ class Agent:
             self.exit_code = EXIT_RESTART
             self.finished.set()
             return
-        self._log.error("fatal error, stopping", error=str(error))
-        self.failure = str(error)
-        self._unreported_error = None if isinstance(error, Removed) else str(error)
+        reason = str(error) if isinstance(error, EXPECTED_ERRORS) else summarize(error)
+        self._log.error("fatal error, stopping", error=reason)
+        self.failure = reason
+        self._unreported_error = None if isinstance(error, Removed) else reason
         self.exit_code = EXIT_REMOVED if isinstance(error, Removed) else 1
         self.finished.set()

@@ -17,6 +17,7 @@ from importlib.util import find_spec
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env import package_files
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.stored_modules import store_module
 from pyconsul_agent.env.timeouts import sleep
@@ -91,7 +92,7 @@ async def preload(options: Options, log: Log) -> None:
             importlib.import_module(name)
             await sleep(0)
     except Exception as error:  # top-level handler for this task
-        log.error("Cannot load part of the program: restart the agent", error=f"{type(error).__name__}: {error}")
+        log_failure(log, "Cannot load part of the program: restart the agent", error)
     else:
         # Code lives as long as the process, so the regular collections of `env.heap` need not walk it.
         gc.collect()

@@ -24,9 +24,15 @@ from __future__ import annotations
 
 from typing import Protocol
 
+from pyconsul_agent.env.defect_record import DefectRecord
+
 
 class Log(Protocol):
     """A named logger. Messages are constant strings, and variable data goes in key-value pairs."""
+
+    @property
+    def defects(self) -> DefectRecord:
+        """The unexpected errors of this agent. All of its loggers share them. See `env.defects`."""
 
     def event(self, name: str, /, **fields: object) -> None:
         """Log one of the user-visible events listed in the module docstring."""

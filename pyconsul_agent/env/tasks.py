@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Coroutine, Sequence
 from typing import Any
 
+from pyconsul_agent.env.defects import log_defect
 from pyconsul_agent.env.log import Log
 
 
@@ -33,7 +34,7 @@ class TaskOwner:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            self._log.error("task failed", task=task.get_name(), error=f"{type(error).__name__}: {error}")
+            log_defect(self._log, "task failed", error, task=task.get_name())
 
     async def wait_cancelled(self) -> None:
         """Wait for tasks that were cancelled individually. Cancelling them again would interrupt their cleanup."""

@@ -342,6 +342,10 @@ DEFECT_ERRORS = (ArithmeticError, AssertionError, AttributeError, LookupError, T
 class Defect(RPCError):
     """The result of a command that a bug prevents from being applied. It is the same on every server."""
 
+    def __init__(self, error: Exception) -> None:
+        super().__init__(f"internal error: command cannot be applied: {type(error).__name__}: {error}")
+        self.error = error
+
 
 def run_command(txn: Txn, handler: Handler, body: bytes) -> Any:
     """Apply one command in `txn`, then commit or abort it. Return the result, or the error as a value."""
@@ -359,7 +363,7 @@ def run_command(txn: Txn, handler: Handler, body: bytes) -> Any:
         # An entry that triggers a bug must not crash every server on every start. All servers run the same code on the
         # same state, so all of them reject it.
         txn.abort()
-        return Defect(f"internal error: command cannot be applied: {type(error).__name__}: {error}")
+        return Defect(error)
     except BaseException:
         txn.abort()
         raise

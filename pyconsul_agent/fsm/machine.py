@@ -72,7 +72,10 @@ class StateMachine:
         warn: Callable[[str], None] = _discard_warning,
         measure: MeasureCommand | None = None,
         on_restored: Callable[[], None] = lambda: None,
+        on_defect: Callable[[str, Exception], None] | None = None,
     ) -> None:
+        """Create the machine. `on_defect` gets each entry that triggers a bug, which is otherwise only a warning."""
+        self._on_defect = on_defect
         self._on_restored = on_restored
         self.store = store
         self.proposed = ProposedRequests()
@@ -147,7 +150,10 @@ class StateMachine:
         if self._measure_command is not None:
             self._measure_command(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)
         if isinstance(result, commands.Defect):  # only the proposer receives the result, so log it on every server
-            self._warn(f"entry {index}, type {kind}: {result}")
+            if self._on_defect is None:
+                self._warn(f"entry {index}, type {kind}: {result}")
+            else:
+                self._on_defect(f"{index}, type {kind}", result.error)
         if txn.has_unknown_data:
             self._warn_of_findings()
         return result

@@ -7,6 +7,7 @@ from functools import partial
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.defects import log_command_defect
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
@@ -81,6 +82,7 @@ def make_core(
         store,
         env.clock.monotonic,
         warn=lambda text: log.warn(text),
+        on_defect=partial(log_command_defect, log),
         measure=meters.fsm,
         on_restored=env.memory.make_room,
     )

@@ -14,6 +14,7 @@ from pyconsul_agent.acl.methods import may_get_key
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env import inline
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.server.core import Core
@@ -148,7 +149,7 @@ class ServerReads:
                 pass
             # The session must continue. The general path produces the response.
             except Exception as error:
-                self._log.error("RPC handler failed", method=name, error=f"{type(error).__name__}: {error}")
+                log_failure(self._log, "RPC handler failed", error, method=name)
         if outcome is not None:
             self._meter.record_network_reads(1, isinstance(outcome, RPCError))
         elif request is not None and self.forwards(request.allow_stale):

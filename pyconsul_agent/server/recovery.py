@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.defects import log_command_defect
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, RaftError
 from pyconsul_agent.fsm.machine import StateMachine
@@ -35,7 +37,9 @@ async def recover_if_requested(env: Env, directory: str, make_storage: Callable[
     storage = make_storage()
     worker = env.blocking.worker("raft recovery")
     try:
-        machine = StateMachine(Store(), env.clock.monotonic, warn=lambda text: log.warn(text))
+        machine = StateMachine(
+            Store(), env.clock.monotonic, warn=lambda text: log.warn(text), on_defect=partial(log_command_defect, log)
+        )
         await raft_recovery.recover(storage, machine, configuration, blocking=worker, log=log)
     except RaftError as error:
         raise RaftError(f"recovery failed: {error}") from error

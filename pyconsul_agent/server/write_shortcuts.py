@@ -10,6 +10,7 @@ from functools import partial
 from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
 from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.errors import DecodeError, QuotaExceeded, Retryable, RPCError
 from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler
 from pyconsul_agent.server.core import Core
@@ -126,6 +127,4 @@ class ServerWrites:
             else:
                 on_reply(TRUE if result is True else FALSE)
         except Exception as error:  # this runs in Raft's task, which a client connection error must not stop
-            self._log.error(
-                "No response sent for a write", method=KVS_APPLY.name, error=f"{type(error).__name__}: {error}"
-            )
+            log_failure(self._log, "No response sent for a write", error, method=KVS_APPLY.name)

@@ -21,6 +21,7 @@ from typing import Any
 
 import structlog
 
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.telemetry.events import (
     DEBUG,
@@ -64,6 +65,11 @@ class Logger(structlog.BoundLoggerBase):
     """
 
     _logger: LogStream
+
+    @property
+    def defects(self) -> DefectRecord:
+        """The unexpected errors of the agent that this stream belongs to."""
+        return self._logger.defects
 
     def event(self, name: str, /, **fields: object) -> None:
         """Log an event defined in `telemetry.events`. Unknown names and missing fields raise KeyError."""
@@ -153,6 +159,7 @@ class LogStream:
         """`level` is the console's level. `threshold` is the lowest level that any output wants."""
         self.role = role
         self.held_dropped = 0
+        self.defects = DefectRecord(wall_ns)
         self.on_event: Callable[[str, Mapping[str, Any]], None] | None = None
         """A callback that receives every user-visible event with its fields."""
         self._on_debug: Callable[[bool], None] | None = None

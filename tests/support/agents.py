@@ -22,7 +22,14 @@ Program = tuple[str, ...]
 """The command prefix that runs pyconsul or Consul."""
 Start = Callable[..., "Agent"]
 
-BAD_WORDS = ("Traceback", "never retrieved", "was never awaited", "was destroyed but it is pending", "RuntimeWarning")
+BAD_WORDS = (
+    "Traceback",
+    "never retrieved",
+    "was never awaited",
+    "was destroyed but it is pending",
+    "RuntimeWarning",
+    "error in the event loop",
+)
 """Text that must never appear in any agent's output."""
 RUNNING = "Consul agent running!"
 REFUSAL = re.compile(r"agent: (?:Error starting agent|fatal error, stopping): ")

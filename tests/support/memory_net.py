@@ -5,6 +5,7 @@ import gc
 import selectors
 from types import SimpleNamespace
 
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.errors import DialRefused
 
 HIGH_WATER = 64 * 1024
@@ -63,6 +64,7 @@ class Recorder:
 
     def __init__(self):
         self.lines = []
+        self.defects = DefectRecord(lambda: 0)
 
     def _add(self, level):
         return lambda message, **pairs: self.lines.append((level, message, pairs))

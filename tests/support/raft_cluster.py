@@ -4,6 +4,7 @@ import asyncio
 import gc
 
 from pyconsul_agent.env.base import serve_streams
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.record import replace
@@ -67,6 +68,7 @@ class Recorder:
 
     def __init__(self):
         self.lines = []
+        self.defects = DefectRecord(lambda: 0)
 
     def event(self, name, /, **fields):
         self.lines.append(("event", name, fields))

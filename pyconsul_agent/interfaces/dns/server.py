@@ -19,6 +19,7 @@ from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_address, serve_streams
 from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.env.deadlines import Deadlines
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -306,7 +307,7 @@ class DNSServer:
             self._log.warn("DNS reply cannot be packed", peer=peer[0], name=query.name, error=str(error))
             reply = servfail_reply(query)
         except Exception as error:  # last-resort handler for this query
-            self._log.error("DNS query failed", error=f"{type(error).__name__}: {error}")
+            log_failure(self._log, "DNS query failed", error)
         finally:
             del self._in_flight[pending_query]
             self._deadlines.remove(pending_query, deadline_slot)

@@ -15,6 +15,7 @@ from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import PermissionRevoked
 from pyconsul_agent.env.base import Listener, Net, peer_address, stream_protocol
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
@@ -155,7 +156,7 @@ class IPCServer:
         except (OSError, NetError, TimeoutError) as error:
             self._log.debug("Connection lost", from_=session.peer, error=str(error) or type(error).__name__)
         except Exception as error:
-            self._log.error("Connection failed", from_=session.peer, error=repr(error))
+            log_failure(self._log, "Connection failed", error, from_=session.peer)
         finally:
             await session.end_monitor()
             await _close(writer)

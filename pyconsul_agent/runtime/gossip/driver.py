@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.base import Datagrams, Env
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
 from pyconsul_agent.hostport import endpoint
@@ -166,7 +167,7 @@ class GossipDriver:
             self.perform(now)
         except Exception as error:  # no input from a peer may stop the pool
             peers = sorted({endpoint(*source) for _, source in unpacked_packets})[:8]
-            self._log.error("gossip: error while handling packets", from_=peers, error=repr(error))
+            log_failure(self._log, "gossip: error while handling packets", error, from_=peers)
             self._set_timer(now)
 
     def _answer_stream(self, message: StreamMessage, peer: Address) -> bytes | None:
@@ -234,7 +235,7 @@ class GossipDriver:
             self.perform(now)
             self._meter.record_round(self._env.clock.monotonic() - now)
         except Exception as error:  # keep running: a node that stopped gossiping would be declared dead
-            self._log.error("gossip: error while handling a timer", error=repr(error))
+            log_failure(self._log, "gossip: error while handling a timer", error)
             self._arm(now + ERROR_RETRY_DELAY_S)
 
     def _report_lag(self, now: float, due_at: float) -> None:

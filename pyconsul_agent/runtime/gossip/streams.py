@@ -13,6 +13,7 @@ from typing import Any
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Net, open_stream, peer_address, stream_protocol
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.timeouts import timeout, timeout_at
@@ -128,7 +129,7 @@ class GossipStreams:
         except (DecodeError, NetError, OSError) as error:
             self._log.warn("gossip stream failed", from_=endpoint(*peer), error=str(error))
         except Exception as error:  # no input from a peer may stop the pool
-            self._log.error("unexpected error in a gossip stream", from_=endpoint(*peer), error=repr(error))
+            log_failure(self._log, "unexpected error in a gossip stream", error, from_=endpoint(*peer))
         finally:
             self._incoming_quotas.release(peer[0])
             self._incoming_writers.discard(writer)

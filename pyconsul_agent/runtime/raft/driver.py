@@ -20,6 +20,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.env.base import Clock, Worker
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -261,7 +262,7 @@ class RaftNode(RaftStatus):
             self.running = False
             self._applier.fail(RaftError(SHUTDOWN_ERROR))
             self._leadership_watch.end()
-            self._log.error("raft stopped", error=f"{type(error).__name__}: {error}")
+            log_failure(self._log, "raft stopped", error)
             self._fatal(StartAgain(str(error)) if self._is_fixed_by_restart(error) else error)
 
     def _is_fixed_by_restart(self, error: Exception) -> bool:

@@ -15,6 +15,7 @@ from h2.events import DataReceived, Event, RequestReceived, StreamEnded, StreamR
 from h2.exceptions import ProtocolError
 
 from pyconsul_agent.env.base import Address, Clock
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
 from pyconsul_agent.env.tasks import TaskOwner
@@ -290,7 +291,7 @@ class _Connection:
             return
         except Exception as error:
             # A bug in one method must not fail the caller's other calls.
-            self._server.log.error("gRPC call failed", peer=self._peer, error=f"{type(error).__name__}: {error}")
+            log_failure(self._server.log, "gRPC call failed", error, peer=self._peer)
             status = Status.INTERNAL
             text = "internal error"
         self._finish(number, status, text, began=call.response_started)

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import RPCError, Unsent
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
@@ -87,4 +88,4 @@ class Relay:
                 self._count(1, True)
             on_reply(outcome)
         except Exception as error:  # a fault in one response must not end the other calls and the session
-            self._log.error("Request failed", error=f"{type(error).__name__}: {error}")
+            log_failure(self._log, "Request failed", error)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 from pyconsul_agent.env.base import Address
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.large_reads import LargeReads, Reader
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -116,8 +117,7 @@ class RequestProcessor:
             return as_rpc_error(error)
         except Exception as error:
             # A bug in one handler must not fail the caller's other requests.
-            cause = f"{type(error).__name__}: {error}"
-            self.log.error("RPC handler failed", method=method, peer=f"{peer[0]}:{peer[1]}", error=cause)
+            log_failure(self.log, "RPC handler failed", error, method=method, peer=f"{peer[0]}:{peer[1]}")
             return RPCError(f"rpc: internal error in {method}")
 
 

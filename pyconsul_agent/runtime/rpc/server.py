@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_address, stream_protocol
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.large_reads import LargeReads
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.peer_quotas import PeerQuotas
@@ -172,7 +173,7 @@ class RPCServer:
         except DecodeError as error:
             self._log.error("malformed RPC message", peer=text, error=str(error))
         except Exception as error:
-            self._log.error("RPC connection failed", peer=text, error=f"{type(error).__name__}: {error}")
+            log_failure(self._log, "RPC connection failed", error, peer=text)
         finally:
             self._caller_connections.pop(writer, None)
         await close_writer(writer)

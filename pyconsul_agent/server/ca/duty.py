@@ -9,6 +9,7 @@ from functools import cached_property
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RPCError
@@ -135,7 +136,7 @@ class CADuty:
         reason = f"{type(error).__name__}: {error}"
         cause = reason.rpartition(": ")[2]  # the same outage can fail different requests
         if cause not in self._failures.values():
-            self._log.error(message, error=reason)
+            log_failure(self._log, message, error)
         self._failures[message] = cause
 
     async def _maintain(self) -> None:

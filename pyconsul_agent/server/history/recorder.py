@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history.journal import REASON_BEHIND_SNAPSHOT, REASON_DEFECT, REASON_TOO_OLD, Journal
@@ -166,9 +167,7 @@ class JournalRecorder:
                 rows = commit.derive(replaced_rows, cleared_rows, self._store.expiries.rows)
             # An exception here would reach the state machine, and stop every server again at each replay.
             except Exception as error:
-                self._log.error(
-                    "the journal cannot record a commit", index=index, error=f"{type(error).__name__}: {error}"
-                )
+                log_failure(self._log, "the journal cannot record a commit", error, index=index)
                 self._journal.reset_after(index, REASON_DEFECT)
                 return
             if commit.has_omitted_values and not self._is_entry_expired:

@@ -17,7 +17,14 @@ from scripts.lib.torture.net import Net, run
 from tests.support.processes import OURS, AgentProcess, words_of
 
 ROOT = Path(__file__).resolve().parents[3]
-BAD_WORDS = ("Traceback", "never retrieved", "was never awaited", "was destroyed but it is pending", "RuntimeWarning")
+BAD_WORDS = (
+    "Traceback",
+    "never retrieved",
+    "was never awaited",
+    "was destroyed but it is pending",
+    "RuntimeWarning",
+    "error in the event loop",
+)
 """Text that must never appear in a pyconsul server's log, under any fault."""
 SMALL_DISK = "64m"
 STOP_S = 40.0

@@ -5,6 +5,7 @@ from contextlib import asynccontextmanager
 
 from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
@@ -19,6 +20,7 @@ class SilentLog:
 
     def __init__(self):
         self.errors = []
+        self.defects = DefectRecord(lambda: 0)
 
     def event(self, name, /, **fields):
         pass

@@ -1,11 +1,14 @@
 """What test_gossip.py shares with other tests."""
 
+from pyconsul_agent.env.defect_record import DefectRecord
+
 
 class Recorder:
     """A log that remembers."""
 
     def __init__(self):
         self.lines = []
+        self.defects = DefectRecord(lambda: 0)
 
     def event(self, name, /, **fields):
         self.lines.append((name, fields))

@@ -22,6 +22,7 @@ from typing import Any, Protocol, cast
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import KeptSockets, peer_address
 from pyconsul_agent.env.deadlines import Deadlines
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.senders import Sender
@@ -513,7 +514,7 @@ class Connection(TimedProtocol):
             self.end()
         except Exception as error:
             # Aborting omits the last chunk, so the client cannot mistake the response for a complete one.
-            self._server.log.error("Response not completed", from_=self._client_address, error=str(error))
+            log_failure(self._server.log, "Response not completed", error, from_=self._client_address)
             self.end()
         finally:
             reader.end()

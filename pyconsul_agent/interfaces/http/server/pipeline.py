@@ -19,6 +19,7 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.denials import explain_denial
 from pyconsul_agent.acl.large_requests import is_large_json
 from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.error_codes import CODE_HEADER, sent_code
@@ -344,8 +345,8 @@ class Pipeline:
             if error_code := sent_code(error):
                 headers[CODE_HEADER] = error_code
             return text_response(str(error), status=status_for_error(error), headers=headers)
-        self._log.error(
-            "Request failed", method=request.method, url=redact(request), from_=request.remote, error=repr(error)
+        log_failure(
+            self._log, "Request failed", error, method=request.method, url=redact(request), from_=request.remote
         )
         return text_response("internal error", status=500)
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import DoneCallback
@@ -45,4 +46,4 @@ class ResponseBatch:
                 on_done(response)
             # A failure on one connection must not leave the others without their responses.
             except Exception as error:
-                self._log.error("Request failed", error=f"{type(error).__name__}: {error}")
+                log_failure(self._log, "Request failed", error)

@@ -1,0 +1,95 @@
+"""Logs unexpected exceptions, with the places where they were raised.
+
+A record is a single line, so that the journal and syslog keep it whole. It has no values of variables, which may be
+secrets, and no source lines, which would have to be read from files that an upgrade may have replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import traceback
+from collections.abc import Mapping
+from typing import Any
+
+from pyconsul_agent.env.log import Log
+from pyconsul_agent.errors import ConsulError
+
+EXPECTED_ERRORS = (ConsulError, OSError, asyncio.IncompleteReadError)
+"""What the network, a disk or the cluster can cause in a correct program. OSError includes timeouts and TLS errors."""
+ERRORS_MAX = 8
+FRAMES_MAX = 24
+MESSAGE_CHARACTERS_MAX = 500
+PACKAGE_NAME = "pyconsul_agent"
+
+
+def log_defect(log: Log, message: str, error: BaseException, /, **pairs: object) -> None:
+    """Log an unexpected exception with its traceback. Repeats from the same place are counted, and logged rarely."""
+    errors = _unwrap(error)
+    stacks = [_format_stack(inner_error) for _, inner_error in errors]
+    count = log.defects.count(f"{message} {type(error).__name__} {stacks}")
+    if not count:
+        return
+    if count > 1:
+        pairs["count"] = count
+    parts = [f"Traceback (most recent call first): {stacks[0]}"]
+    for (relation, inner_error), stack in zip(errors[1:], stacks[1:], strict=True):
+        parts.append(f"{relation} {summarize(inner_error)} at {stack}")
+    log.error(message, **pairs, error=summarize(error), stack="; ".join(parts))
+
+
+def log_failure(log: Log, message: str, error: BaseException, /, **pairs: object) -> None:
+    """Log what a last-resort handler has caught. Only an unexpected exception gets a traceback."""
+    if isinstance(error, EXPECTED_ERRORS):
+        log.error(message, **pairs, error=f"{type(error).__name__}: {error}")
+    else:
+        log_defect(log, message, error, **pairs)
+
+
+def log_command_defect(log: Log, entry: str, error: Exception) -> None:
+    """Log a bug that has made the state machine reject an entry of the Raft log."""
+    log_defect(log, "internal error: command cannot be applied", error, entry=entry)
+
+
+def log_loop_error(log: Log, context: Mapping[str, Any]) -> None:
+    """Log what the event loop reports to its exception handler."""
+    source = str(context["message"]).partition("(")[0]  # asyncio appends a callback's arguments
+    error = context.get("exception")
+    if error is None:
+        log.error("error in the event loop", source=source)
+    else:
+        log_failure(log, "error in the event loop", error, source=source)
+
+
+def summarize(error: BaseException) -> str:
+    """Return an exception's type and message on one line. A group is represented by its first member."""
+    while isinstance(error, BaseExceptionGroup):
+        error = error.exceptions[0]
+    lines = str(error)[:MESSAGE_CHARACTERS_MAX].splitlines()
+    return f"{type(error).__name__}: {' '.join(lines)}"
+
+
+def _unwrap(error: BaseException) -> list[tuple[str, BaseException]]:
+    """Return an exception, its causes and the members of groups, each with its relation to an earlier one."""
+    errors: list[tuple[str, BaseException]] = []
+    pending = [("", error)]
+    while pending and len(errors) < ERRORS_MAX:
+        relation, current = pending.pop()
+        if any(current is seen for _, seen in errors):
+            continue
+        errors.append((relation, current))
+        if current.__cause__ is not None:
+            pending.append(("caused by", current.__cause__))
+        elif current.__context__ is not None and not current.__suppress_context__:
+            pending.append(("while handling", current.__context__))
+        if isinstance(current, BaseExceptionGroup):
+            pending += [("group member", member) for member in reversed(current.exceptions)]
+    return errors
+
+
+def _format_stack(error: BaseException) -> str:
+    frames = list(traceback.walk_tb(error.__traceback__))
+    places = []
+    for frame, line in reversed(frames[-FRAMES_MAX:]):
+        _, package, path = frame.f_code.co_filename.rpartition(PACKAGE_NAME)
+        places.append(f"{package}{path}:{line} in {frame.f_code.co_qualname}")
+    return " < ".join(places) or "an unknown place"
