@@ -371,6 +371,12 @@ class RestoredWhileCommitting(RaftError):
         super().__init__(text)
 
 
+def is_planned_interruption(error: BaseException) -> bool:
+    """Return whether a handover or a restore has caused this error, directly or as its cause."""
+    planned = LeadershipTransferInProgress | RestoredWhileCommitting
+    return isinstance(error, planned) or isinstance(error.__cause__, planned)
+
+
 class CannotBeSpared(RaftError):
     """The server was not removed, because the remaining reachable servers would not form a quorum."""
 

@@ -344,6 +344,9 @@ class Cache:
         if not task.cancelled() and (error := task.exception()) is not None:
             log_failure(self._log, "Cache fetch failed", error)
             self._table.record_failure(slot.entry, RPCError("internal error"), self._clock.monotonic())
+            if not slot.entry.gone:  # nothing refreshes it any more
+                self._table.drop(slot.entry)
+                self._remove_slots([slot.entry])
         slot.fetches.notify()
 
     def _remove_slots(self, entries: list[CacheEntry]) -> None:

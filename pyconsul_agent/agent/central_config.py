@@ -103,11 +103,16 @@ class CentralConfig:
                     if self._state.service(identity) is None:
                         self._forget_registration(identity)
                     elif registration.task is None:
-                        registration.task = tasks.start_task(
-                            self._watch_defaults(registration), f"central config {identity}"
+                        registration.task = tasks.keep_running_task(
+                            partial(self._watch_defaults, registration),
+                            "central config",
+                            name=f"central config {identity}",
                         )
         finally:
             await tasks.close()
+            for registration in self._registrations.values():  # a run after a failure starts the queries again
+                registration.task = None
+            self._change_event.set()
 
     def _service_changed(self, identity: str) -> None:
         # Do not drop it immediately: a reload removes every service and adds it again.

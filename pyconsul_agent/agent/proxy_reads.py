@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.agent.cache import Cache, CacheType, cache_key
@@ -249,11 +250,17 @@ class ProxyReads:
             result: LatestResult[T] = LatestResult(what=description)
             coroutine = self._run(key, result, fetch_next, is_local=is_local)
             task = self._tasks.start_task(coroutine, f"proxy {self._proxy_id}: {description}")
+            task.add_done_callback(partial(self._on_watch_ended, key))
             self._watches[key] = result, task
         result, task = self._watches[key]
         if task.done():
             task.result()  # propagate bugs, so that the stream ends instead of serving stale data
         return result
+
+    def _on_watch_ended(self, key: Hashable, task: asyncio.Task[None]) -> None:
+        if not task.cancelled():  # it has failed, and the next `follow` raises its error
+            self._updated_requests.add(key)
+            self._on_change()
 
     async def _run(
         self, key: Hashable, result: LatestResult[T], fetch_next: Callable[[T | None], Awaitable[T]], *, is_local: bool

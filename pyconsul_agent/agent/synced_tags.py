@@ -38,6 +38,6 @@ class SyncedTags:
             services = self._state.services
             tags = {identity: entry.defined_tags for identity, entry in services.items() if entry.follows_tags}
             if tags != self._saved_tags and (services or self._saved_tags):
-                self._saved_tags = tags
                 await self._persistence.save_synced_tags(tags)
+                self._saved_tags = tags
             await self._synced.after(seen_version)

@@ -11,6 +11,7 @@ import asyncio
 import json
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, Protocol
 
 from pyconsul_agent.env.base import Process
@@ -123,7 +124,8 @@ class Watches:
         for definition in definitions:
             if missing_counts[definition.key] > 0:
                 missing_counts[definition.key] -= 1
-                task = self._tasks.start_task(self._run(definition), definition.label)
+                work = partial(self._run, definition, definition.plan())  # the plan keeps its index after a failure
+                task = self._tasks.keep_running_task(work, "watch", name=definition.label)
                 self._watch_tasks.append((definition.key, task))
 
     async def stop(self) -> None:
@@ -131,8 +133,7 @@ class Watches:
         self.replace_watches(())
         await self._tasks.wait_cancelled()
 
-    async def _run(self, definition: Definition) -> None:
-        plan = definition.plan()
+    async def _run(self, definition: Definition, plan: Plan) -> None:
         while True:
             outcome = await self._run_query(plan)
             if isinstance(outcome, Failure):

@@ -9,15 +9,25 @@ from pyconsul_agent.env.timeouts import sleep
 INTERVAL_S = 5.0
 
 
-async def reload_when_changed(read_state: Callable[[], Awaitable[object]], request: Callable[[], None]) -> None:
-    """Call `request` whenever the result of `read_state` has changed and is stable for two polls, until cancelled.
+class AutoReload:
+    """Calls `request` whenever the result of `read_state` has changed and is stable for two polls.
 
     The second poll leaves time to replace both a certificate and its key.
     """
-    loaded_state = current_state = await read_state()
-    while True:
-        await sleep(INTERVAL_S)
-        previous_state, current_state = current_state, await read_state()
-        if current_state == previous_state != loaded_state:
-            loaded_state = current_state
-            request()
+
+    def __init__(self, read_state: Callable[[], Awaitable[object]], request: Callable[[], None]) -> None:
+        self._read_state = read_state
+        self._request = request
+        self._loaded_state: object = None
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        current_state = await self._read_state()
+        if self._loaded_state is None:
+            self._loaded_state = current_state
+        while True:
+            await sleep(INTERVAL_S)
+            previous_state, current_state = current_state, await self._read_state()
+            if current_state == previous_state != self._loaded_state:
+                self._loaded_state = current_state
+                self._request()

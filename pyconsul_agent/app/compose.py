@@ -298,9 +298,9 @@ class Agent:
             watches = parse_watches(options.watches, self._env.environ, log=self._log)
             self._registry.saved_statuses.load()
             load(self._registry, Definitions(options.services, options.checks))
-        self._tasks.start(self._registry.saved_statuses.run(), "statuses of checks")
+        self._tasks.keep_running(self._registry.saved_statuses.run, "statuses of checks")
         self._registry.synced_tags.load()
-        self._tasks.start(self._registry.synced_tags.run(), "synced tags")
+        self._tasks.keep_running(self._registry.synced_tags.run, "synced tags")
         await self._recover_quorum()
         if options.auto_encrypt.tls:
             await self._run_auto_encrypt()
@@ -312,7 +312,7 @@ class Agent:
             raise
         if self._enrollment is not None:
             self._enrollment.start(self._tasks, self.delegate, self._joins.find, self._fatal)
-        self._tasks.start(self._stop_if_duplicate(), "twin watch")
+        self._tasks.keep_running(self._stop_if_duplicate, "twin watch")
         if options.auto_encrypt.tls and options.retry_join:
             await join_early(self._joins.lan, options.retry_join, self._log)
         self._start_background_tasks(options)
@@ -320,34 +320,37 @@ class Agent:
         await self._open_ports(options)
         self._registry.end_restart(RESTART_GRACE_S)
         self._watches.replace_watches(watches)
-        self._tasks.start(self._reloader.run(), "reload")
+        self._tasks.keep_running(self._reloader.run, "reload")
         if self._config_check is not None:
-            self._tasks.start(self._config_check.run(), "configuration check")
+            self._tasks.keep_running(self._config_check.run, "configuration check")
         await self._joins.start(self._tasks, self._join_failed)
-        self._tasks.start(self._sync.run(), "anti-entropy")
+        self._tasks.keep_running(self._sync.run, "anti-entropy")
 
     def _start_background_tasks(self, options: Options) -> None:
-        self._tasks.start(self._registry.run(), "check reaper")
-        self._tasks.start(self._operation_worker.run(), "orders")
+        self._tasks.keep_running(self._registry.run, "check reaper")
+        self._tasks.keep_running(self._operation_worker.run, "orders")
         if self._registry.central is not None:
-            self._tasks.start(self._registry.central.run(), "central config")
+            self._tasks.keep_running(self._registry.central.run, "central config")
         if self._containers is not None:
-            self._tasks.start(self._containers.run(), "containers")
-        self._tasks.start(self._metrics.run(self._gauges, lambda: self.delegate.diagnosis(brief=True)), "metrics")
+            self._tasks.keep_running(self._containers.run, "containers")
+        self._tasks.keep_running(
+            functools.partial(self._metrics.run, self._gauges, lambda: self.delegate.diagnosis(brief=True)), "metrics"
+        )
         if self._external is not None:
-            self._tasks.start(self._external.run(), "external checks")
-        self._tasks.start(self._certificates.run(), "certificates")
-        self._tasks.start(self._findings.run(), "findings")
+            self._tasks.keep_running(self._external.run, "external checks")
+        self._tasks.keep_running(self._certificates.run, "certificates")
+        self._findings.start(self._tasks)
         if options.server and options.connect.enabled and options.presented.servers_cache_roots:
             roots = self._cache.prefetch(CA_ROOTS, DCSpecificRequest(datacenter=options.datacenter))
             self._tasks.start(roots, "first CA roots")
         if options.auto_reload_config:
-            from pyconsul_agent.app.auto_reload import reload_when_changed
+            from pyconsul_agent.app.auto_reload import AutoReload
 
-            self._tasks.start(reload_when_changed(self._reloadable_file_contents, self.request_reload), "auto reload")
+            self._tasks.keep_running(AutoReload(self._reloadable_file_contents, self.request_reload).run, "auto reload")
         if not options.disable_coordinates:
-            self._coordinates_task = self._tasks.start_task(
-                send_coordinates(
+            self._coordinates_task = self._tasks.keep_running_task(
+                functools.partial(
+                    send_coordinates,
                     self.delegate,
                     self._log,
                     self._env.random,
@@ -410,8 +413,10 @@ class Agent:
         finally:
             ready_timer.cancel()
         self._log.info("auto-config started")
-        self._tasks.start(source.run(), "auto encrypt")
-        self._tasks.start(source.follow(lambda request: self.delegate.call(CONNECT_CA_ROOTS, request)), "CA roots")
+        self._tasks.keep_running(source.run, "auto encrypt")
+        self._tasks.keep_running(
+            functools.partial(source.follow, lambda request: self.delegate.call(CONNECT_CA_ROOTS, request)), "CA roots"
+        )
 
     def _install_certificate(self, certificate: IssuedCertificate) -> None:
         self._issued_certificate = certificate

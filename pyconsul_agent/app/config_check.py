@@ -8,7 +8,7 @@ from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.sources import current_files
-from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.base import Env, Worker
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.env.tls import file_contents
 from pyconsul_agent.errors import ConfigError
@@ -28,6 +28,8 @@ class ConfigCheck:
     ) -> None:
         self._options = options
         self._env = env
+        self._worker: Worker | None = None
+        self._validated_files: object = None
         self._reread = reread
         self._load_tls = load_tls
         self.error: str | None = None
@@ -40,18 +42,19 @@ class ConfigCheck:
         """
         if not self._can_reread_config(self._options.origins):
             return
-        worker = self._env.blocking.worker("configuration check")
-        validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
+        worker = self._worker = self._worker or self._env.blocking.worker("configuration check")
+        if self._validated_files is None:
+            self._validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
         while True:
             await sleep(CHECK_INTERVAL_S)
             try:
                 files_on_disk = await worker(self._config_files), await worker(self._tls_files)
-                if files_on_disk != validated_files:
+                if files_on_disk != self._validated_files:
                     new_options = await worker(self._reread)
                     with add_error_locations(new_options.origins):
                         self._load_tls(new_options)
                     self._options = new_options
-                    validated_files = files_on_disk
+                    self._validated_files = files_on_disk
             except (ConfigError, OSError, ValueError) as error:
                 self.error = str(error)
             else:

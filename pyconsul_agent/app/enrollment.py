@@ -186,27 +186,31 @@ class Enrollment:
         )
         self._renewal = renewal
         self._survivor = survivor
-        tasks.start(renewal.persist_changes(), "enrollment's file")
+        tasks.keep_running(renewal.persist_changes, "enrollment's file")
         if options.enrollment.ca_copy:
-            tasks.start(keep_ca_copy(options.enrollment.ca_copy, identity_store, env, log), "copy of the CA")
-        tasks.start(LeaderPolls(node, options.datacenter, record).run(), "record of leaders")
-        tasks.start(survivor.run(), "search for a restored cluster")
+            tasks.keep_running(
+                partial(keep_ca_copy, options.enrollment.ca_copy, identity_store, env, log), "copy of the CA"
+            )
+        tasks.keep_running(LeaderPolls(node, options.datacenter, record).run, "record of leaders")
+        tasks.keep_running(survivor.run, "search for a restored cluster")
         if self._service is None:
-            tasks.start(renewal.follow(), "enrollment")
-            tasks.start(self._complete_promotion(on_fatal_error), "interrupted promotion")
+            tasks.keep_running(renewal.follow, "enrollment")
+            tasks.keep_running(partial(self._complete_promotion, on_fatal_error), "interrupted promotion")
         else:
             from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
 
             self._restore_rejoin = RestoreRejoin(
                 options, env, log, identity_store, prober, lan, record, fatal=on_fatal_error
             )
-            tasks.start(self._service.follow(), "enrollment")
-            tasks.start(self._service.catch_up(renewal.poll_all_servers), "enrollment without a leader")
-            tasks.start(yield_to_older_cluster(identity_store, prober, on_fatal_error), "search for an earlier cluster")
-            tasks.start(self._restore_rejoin.call(self._service.hosts), "call after a restore")
-            tasks.start(self._restore_rejoin.watch_for_rivals(), "search for earlier servers")
+            tasks.keep_running(self._service.follow, "enrollment")
+            tasks.keep_running(partial(self._service.catch_up, renewal.poll_all_servers), "enrollment without a leader")
+            tasks.keep_running(
+                partial(yield_to_older_cluster, identity_store, prober, on_fatal_error), "search for an earlier cluster"
+            )
+            tasks.keep_running(partial(self._restore_rejoin.call, self._service.hosts), "call after a restore")
+            tasks.keep_running(self._restore_rejoin.watch_for_rivals, "search for earlier servers")
         if self._backups is not None:
-            tasks.start(self._backups.run(), "backups")
+            tasks.keep_running(self._backups.run, "backups")
 
     async def _complete_promotion(self, on_fatal_error: Callable[[BaseException], None]) -> None:
         """Restart this client as a server once a renewal has returned server credentials and they are saved to disk.

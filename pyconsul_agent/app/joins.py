@@ -61,9 +61,9 @@ class Joins:
         delegate = self._node
         log = self._log
         if options.retry_join:
-            tasks.start(self._retry_join(self.retry_lan, on_give_up), "retry join lan")
+            tasks.keep_running(functools.partial(self._retry_join, self.retry_lan, on_give_up), "retry join lan")
         if options.server and options.retry_join_wan:
-            tasks.start(self._retry_join(self.retry_wan, on_give_up), "retry join wan")
+            tasks.keep_running(functools.partial(self._retry_join, self.retry_wan, on_give_up), "retry join wan")
         if options.start_join and delegate.is_seeking_servers:
             # This is a restart, so the configured members may have moved. The search for known servers will find them.
             tasks.start(self._rejoin(options.start_join), "join")
@@ -76,7 +76,7 @@ class Joins:
                 if not options.presented.retries_start_join:
                     raise
                 retry = functools.partial(self._join_lan_until_done, options.start_join)
-                tasks.start(self._retry_join(retry, on_give_up), "join")
+                tasks.keep_running(functools.partial(self._retry_join, retry, on_give_up), "join")
         if options.start_join_wan:
             await self._start_wan(tasks, on_give_up)
 
@@ -91,7 +91,7 @@ class Joins:
             if not options.presented.retries_start_join:
                 raise
             retry = functools.partial(self.retry_wan, options.start_join_wan)
-            tasks.start(self._retry_join(retry, on_give_up), "join wan")
+            tasks.keep_running(functools.partial(self._retry_join, retry, on_give_up), "join wan")
 
     async def _rejoin(self, addresses: tuple[str, ...]) -> None:
         try:

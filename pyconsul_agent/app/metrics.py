@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.ticks import next_tick_at
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError
@@ -64,10 +64,7 @@ class Metrics:
 
     async def run(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis] = Diagnosis) -> None:
         """Measure event loop lag every second, read the gauges once per interval, and feed the sinks."""
-        async with asyncio.TaskGroup() as group:
-            for sink in self._sinks:
-                group.create_task(sink.run())
-            group.create_task(self._poll_gauges(gauges, diagnosis))
+        await run_until_first_done(*(sink.run() for sink in self._sinks), self._poll_gauges(gauges, diagnosis))
 
     async def _poll_gauges(self, gauges: Gauges, diagnosis: Callable[[], Diagnosis]) -> None:
         now = self._env.clock.monotonic

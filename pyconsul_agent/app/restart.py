@@ -169,8 +169,13 @@ class PlannedRestart:
         A lock's holder got its last proof from the previous process, and its next query has been held since. If that
         query now waited for a leader as long as a new one does, it could outlast the lock delay.
         """
-        await sleep(READ_BACKLOG_S)
-        if not await self._finds_leader(max(deadline, asyncio.get_running_loop().time() + READ_BACKLOG_S)):
+        try:
+            await sleep(READ_BACKLOG_S)
+            has_leader = await self._finds_leader(max(deadline, asyncio.get_running_loop().time() + READ_BACKLOG_S))
+        except Exception:
+            self._http.fail_consistent_reads()
+            raise
+        if not has_leader:
             self._http.fail_consistent_reads()
 
     async def _finds_leader(self, deadline: float) -> bool:

@@ -17,7 +17,7 @@ from pyconsul_agent.env.base import Clock, Resolver
 from pyconsul_agent.env.certificates import request_certificate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.env.tls import IssuedCertificate
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
 from pyconsul_agent.record import Record, replace
@@ -91,6 +91,7 @@ class AutoEncrypt:
         self._log = log
         self._on_certificate = install_certificate
         self._expires_at_s = 0.0
+        self._renew_at = 0.0
         self._signer_key_id = self._root_id = ""
         self._renewal_event = asyncio.Event()
 
@@ -105,10 +106,13 @@ class AutoEncrypt:
     async def run(self) -> None:
         """Renew the certificate until cancelled. Call `obtain` first."""
         while True:
-            left_s = self._expires_at_s - self._clock.wall_ns() / 1e9
-            self._renewal_event.clear()
+            if self._renewal_event.is_set():  # otherwise this is a run after a failure, which keeps the time
+                self._renewal_event.clear()
+                left_s = self._expires_at_s - self._clock.wall_ns() / 1e9
+                delay_s = max(left_s, RENEWAL_SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)
+                self._renew_at = asyncio.get_running_loop().time() + delay_s
             try:
-                async with timeout(max(left_s, RENEWAL_SPREAD_S) * self._random.uniform(*RENEWAL_WINDOW)):
+                async with timeout_at(self._renew_at):
                     await self._renewal_event.wait()
             except TimeoutError:
                 await self.obtain()

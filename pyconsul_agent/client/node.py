@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -19,7 +20,7 @@ from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded, UnknownM
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_EVENT, USER_EVENT_PREFIX, Listeners
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
-from pyconsul_agent.runtime.gossip.pool import PoolEvent
+from pyconsul_agent.runtime.gossip.pool import PoolEvent, Subscription
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import CLIENT_IDLE_STREAMS_MAX, CLIENT_IDLE_TIMEOUT_S, RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.retries import watches_leader
@@ -139,7 +140,7 @@ class ClientNode(LanMember):
         await self._search.load()
         await self._lan.start()
         self._router.start()
-        self._tasks.start(self._consume_events(), "lan events")
+        self._tasks.keep_running(partial(self._consume_events, self._lan.subscribe(with_members=True)), "lan events")
         await self._search.start()
 
     async def shutdown(self) -> None:
@@ -162,10 +163,7 @@ class ClientNode(LanMember):
         self._search.leave()
         await self._lan.leave()
 
-    async def _consume_events(self) -> None:
-        subscription = self._lan.subscribe()
-        for member in self._lan.members():
-            self._on_event(MemberEvent(MemberEventKind.JOIN, member))
+    async def _consume_events(self, subscription: Subscription) -> None:
         async for event in subscription:
             self._on_event(event)
 

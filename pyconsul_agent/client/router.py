@@ -150,9 +150,9 @@ class Router:
 
     def start(self) -> None:
         """Start the background tasks that rebalance servers and track the leader."""
-        self._tasks.start(self._leader_hint.run(), "leader hint")
-        self._tasks.start(self.leader_contact.run(), "leader contact")
-        self._tasks.start(self._rebalance_forever(), "rebalance servers")
+        self._tasks.keep_running(self._leader_hint.run, "leader hint")
+        self._tasks.keep_running(self.leader_contact.run, "leader contact")
+        self._tasks.keep_running(self._rebalance_forever, "rebalance servers")
 
     async def close(self) -> None:
         """Stop the background tasks. The pool is closed by its owner."""

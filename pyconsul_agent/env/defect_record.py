@@ -31,7 +31,7 @@ class DefectRecord:
     def count(self, place: str) -> int:
         """Count an error. Return how many errors its log record stands for, or 0 if it is too early for another."""
         now = self._wall_ns() / 1e9
-        logged_at, count = self._places.pop(place, None) or (float("-inf"), 0)
+        logged_at, count = self._places.pop(place, (float("-inf"), 0))
         count += 1
         if 0 <= now - logged_at < REPEAT_AFTER_S:
             self._places.put(place, (logged_at, count))

@@ -3,25 +3,74 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
+from pyconsul_agent.env.defect_record import TaskKind
 from pyconsul_agent.env.defects import log_defect
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.supervisor import TASK_FAILED, Supervisor, Work, run_vital
 
 
 class TaskOwner:
-    """Starts tasks, tracks them until they finish, and cancels the rest on close. Task failures are always logged."""
+    """Starts tasks, tracks them until they finish, and cancels the rest on close.
+
+    The method that starts a task chooses what its failure does. With `keep_running`, the work runs again. With
+    `start_vital`, the agent stops. With `start`, the task ends. Each logs the error.
+    """
 
     def __init__(self, log: Log) -> None:
         self._log = log
         self._tasks: set[asyncio.Task[None]] = set()
+        self._finishing = asyncio.Event()
 
     def __len__(self) -> int:
         return len(self._tasks)
 
+    def keep_running(
+        self,
+        work: Work,
+        kind: str,
+        *,
+        name: str = "",
+        is_monitoring: bool = False,
+        on_keeps_failing: Callable[[], None] | None = None,
+    ) -> None:
+        """Start lasting work, which runs again after a failure. `Supervisor` explains the callbacks.
+
+        A second run must not repeat a one-time step, revive an old status or extend a deadline. Findings show `kind`
+        to every agent, so an ID belongs only in the task's `name`.
+        """
+        _ = self.keep_running_task(
+            work, kind, name=name, is_monitoring=is_monitoring, on_keeps_failing=on_keeps_failing
+        )
+
+    def keep_running_task(
+        self,
+        work: Work,
+        kind: str,
+        *,
+        name: str = "",
+        is_monitoring: bool = False,
+        on_keeps_failing: Callable[[], None] | None = None,
+        on_expected_error: Callable[[BaseException], None] | None = None,
+    ) -> asyncio.Task[None]:
+        """Like `keep_running`, but return the task so that the caller can cancel it."""
+        supervisor = Supervisor(
+            self._log,
+            TaskKind(kind, is_monitoring),
+            finishing=self._finishing,
+            on_keeps_failing=on_keeps_failing,
+            on_expected_error=on_expected_error,
+        )
+        return self.start_task(supervisor.run(work), name or kind)
+
+    def start_vital(self, work: Work, name: str, stop: Callable[[Exception], None]) -> None:
+        """Start work that cannot run again safely. If it fails, `stop` must log the error and stop the agent."""
+        self.start(run_vital(work, stop), name)
+
     def start(self, coroutine: Coroutine[Any, Any, None], name: str) -> None:
-        """Run `coroutine` in a task of its own."""
+        """Start a task for one request, connection or one-time step. If it fails, it must release its waiters."""
         self.start_task(coroutine, name).set_name(name)
 
     def start_task(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -34,10 +83,15 @@ class TaskOwner:
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
-            log_defect(self._log, "task failed", error, task=task.get_name())
+            log_defect(self._log, TASK_FAILED, error, task=task.get_name())
 
     async def wait_cancelled(self) -> None:
         """Wait for tasks that were cancelled individually. Cancelling them again would interrupt their cleanup."""
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    async def finish(self) -> None:
+        """Wait for lasting work that was asked to return. Work that has failed gets one last run, without a pause."""
+        self._finishing.set()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def close(self) -> None:

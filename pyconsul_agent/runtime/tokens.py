@@ -26,7 +26,15 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import ACLsDisabled, ConsulError, Forbidden, PermissionDenied, TokenNotFound, UnknownToken
+from pyconsul_agent.errors import (
+    ACLsDisabled,
+    ConsulError,
+    Forbidden,
+    PermissionDenied,
+    RPCError,
+    TokenNotFound,
+    UnknownToken,
+)
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 
 ACLS_OFF_TTL_S = 120.0
@@ -43,7 +51,15 @@ RECHECK_TIMEOUT_S = 0.25
 LookUp = Callable[[str], Awaitable[ResolvedToken | None]]
 """The signature of `token_source.TokenSource.look_up`."""
 
-Outcome = ResolvedToken | type[TokenNotFound] | type[PermissionDenied]
+
+class LookupFailed(RPCError):
+    """A bug has ended the lookup of a token."""
+
+    def __init__(self, text: str = "internal error while resolving the token") -> None:
+        super().__init__(text)
+
+
+Outcome = ResolvedToken | type[TokenNotFound] | type[PermissionDenied] | type[LookupFailed]
 
 
 class RemoteTokens:
@@ -149,6 +165,9 @@ class RemoteTokens:
             lookup_future.set_result(outcome)
         except ConsulError as error:
             lookup_future.set_result(self._on_lookup_failed(secret, error))
+        except Exception:  # the down policy may allow everything, so it must not apply to a bug
+            lookup_future.set_result(LookupFailed)
+            raise
         finally:
             del self._pending_lookups[secret]
             lookup_future.cancel()  # release the waiters if this task was cancelled

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
@@ -63,9 +64,12 @@ class CatchUp:
     async def _run_rounds(self) -> None:
         while self._begun_count < self._wanted_count:
             self._begun_count += 1
-            with suppress(TimeoutError):
-                async with timeout(ROUND_S_MAX):
-                    await self._catch_up()
+            try:
+                with suppress(TimeoutError):
+                    async with timeout(ROUND_S_MAX):
+                        await self._catch_up()
+            except Exception as error:  # last-resort handler: the callers continue, as after a timeout
+                log_failure(self._core.log, "cannot catch up with the leader", error)
             self._ended.notify()
 
     async def _catch_up(self) -> None:

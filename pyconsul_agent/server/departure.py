@@ -82,7 +82,7 @@ class GracefulLeave:
         if self._consensus.is_leader and self._voter_count() > 1:
             await self._transfer_leadership()
         tasks = TaskOwner(self._log)
-        tasks.start(self._keep_transferring_leadership(), "leadership transfer while leaving")
+        tasks.keep_running(self._keep_transferring_leadership, "leadership transfer while leaving")
         try:
             await self._leave_and_drain(pools, release_callers, removal_deadline)
         finally:

@@ -394,14 +394,14 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         await self._lan.start()
         self._pool_watcher.start(self._lan)
         await self._search.start()
-        self._tasks.start(self.peering.maintain_port(), "peering port")
-        self._tasks.start(self._leader_watch.run(), "leader watch")
-        self._tasks.start(self._core.evidence.run(), "health data collection")
-        self._tasks.start(self.monitoring.run(), "problem monitor")
-        self._tasks.start(self._state_watch.run(), "state watch")
-        self._tasks.start(self._quota.run(), "storage quota")
-        self._tasks.start(LeaderPortWatch(self._core, self._leader_contact).run(), "leader port watch")
-        self._tasks.start(self._leader_contact.run(), "leader contact")
+        self._tasks.keep_running(self.peering.maintain_port, "peering port")
+        self._tasks.keep_running(self._leader_watch.run, "leader watch")
+        self._core.evidence.start(self._tasks)
+        self._tasks.keep_running(self.monitoring.run, "problem monitor", is_monitoring=True)
+        self._tasks.keep_running(self._state_watch.run, "state watch")
+        self._tasks.keep_running(self._quota.run, "storage quota")
+        self._tasks.keep_running(LeaderPortWatch(self._core, self._leader_contact).run, "leader port watch")
+        self._tasks.keep_running(self._leader_contact.run, "leader contact")
         # Leader duties need the gossip pool, so they start only now, even if this server was elected earlier.
         self._raft.on_leadership(self._leader.leadership)
         if self._raft.is_leader:
@@ -412,8 +412,10 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
             self._tasks.start(self._clear_founder_flag(), "new founder")
 
     async def _clear_founder_flag(self) -> None:
-        await sleep(NEW_FOUNDER_PERIOD_S)
-        self._readiness.is_new_founder = False
+        try:
+            await sleep(NEW_FOUNDER_PERIOD_S)
+        finally:
+            self._readiness.is_new_founder = False
 
     def spare_unknown_nodes(self, duration_s: float) -> None:
         """Leave the nodes that gossip does not know unchanged for a while, after this server's planned restart."""

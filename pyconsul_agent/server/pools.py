@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -10,7 +11,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_EVENT, USER_EVENT_PREFIX, Listeners
-from pyconsul_agent.runtime.gossip.pool import GossipPool, PoolEvent
+from pyconsul_agent.runtime.gossip.pool import GossipPool, PoolEvent, Subscription
 from pyconsul_agent.serf.consul import ServerInfo, wan_name
 from pyconsul_agent.server.bootstrap import Bootstrapper
 from pyconsul_agent.server.directory import ServerDirectory, rpc_address
@@ -51,19 +52,16 @@ class PoolWatcher:
 
     def start(self, lan: GossipPool) -> None:
         """Start consuming the events of both pools."""
-        self._tasks.start(self._follow_lan(lan), "lan events")
+        self._tasks.keep_running(partial(self._follow_lan, lan.subscribe(with_members=True)), "lan events")
         if self._wan is not None:
-            self._tasks.start(self._follow_wan(self._wan), "wan events")
-            self._tasks.start(self._flood_forever(self._wan), "flood joins")
+            self._tasks.keep_running(partial(self._follow_wan, self._wan.subscribe(with_members=True)), "wan events")
+            self._tasks.keep_running(partial(self._flood_forever, self._wan), "flood joins")
 
     async def stop(self) -> None:
         """Stop consuming events."""
         await self._tasks.close()
 
-    async def _follow_lan(self, pool: GossipPool) -> None:
-        subscription = pool.subscribe()
-        for member in pool.members():
-            self._on_lan_event(MemberEvent(MemberEventKind.JOIN, member))
+    async def _follow_lan(self, subscription: Subscription) -> None:
         async for event in subscription:
             self._on_lan_event(event)
 
@@ -96,7 +94,7 @@ class PoolWatcher:
             self._on_server_moved(info)
             self._listeners.on_server_joined()
             if self._bootstrapper.expect:
-                self._tasks.start(self._bootstrapper.maybe_bootstrap(), "bootstrap")
+                self._tasks.keep_running(self._bootstrapper.maybe_bootstrap, "bootstrap")
             self._flood_join(info)
         else:
             self._log.event("server_removed", **fields)
@@ -125,10 +123,7 @@ class PoolWatcher:
         except NetError as error:
             self._log.debug("Failed to flood-join server at address", address=address, error=str(error))
 
-    async def _follow_wan(self, pool: GossipPool) -> None:
-        subscription = pool.subscribe()
-        for member in pool.members():
-            self._on_wan_member_event(MemberEvent(MemberEventKind.JOIN, member))
+    async def _follow_wan(self, subscription: Subscription) -> None:
         async for event in subscription:
             if isinstance(event, MemberEvent):
                 self._on_wan_member_event(event)

@@ -6,6 +6,8 @@ background, so that a call to a datacenter that is really down still fails at on
 
 from __future__ import annotations
 
+from functools import partial
+
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
@@ -36,7 +38,7 @@ class WANProbes:
         for server in self._directory.failed_remote_servers():
             if server not in responds:
                 responds[server] = self._pool.open_session(server) is not None  # calls continue until the first result
-                self._tasks.start(self._probe(server), f"probe {server}")
+                self._tasks.keep_running(partial(self._probe, server), "WAN probe", name=f"probe {server}")
 
     async def close(self) -> None:
         """Stop probing."""

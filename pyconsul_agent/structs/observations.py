@@ -203,8 +203,6 @@ class ServerObservations(Record, kw_only=True):
     snapshot_repair_error: str | None = None
     """Why this server cannot replace its missing Raft snapshot."""
     journal_fails: bool = False
-    dead_tasks: tuple[str, ...] = ()
-    """The monitoring tasks that have ended with an error."""
     unreadable_rows: tuple[str, ...] = ()
     quota: QuotaStatus | None = None
     lacks_connect_ca: bool = False
@@ -306,5 +304,9 @@ class Observations(Record, kw_only=True):
     config_error: str = ""
     """The error that the current configuration files would cause at the next startup."""
     renewal_error: str = ""
+    failing_monitoring: tuple[str, ...] = ()
+    """The kinds of a server's monitoring tasks that keep failing."""
+    failing_tasks: tuple[str, ...] = ()
+    """The other kinds of task that keep failing."""
     unseen: tuple[str, ...] = ()
     """Descriptions of anything that the agent was unable to check."""

@@ -16,13 +16,14 @@ from pyconsul_agent.agent.checks.external_check import SharedCheck, has_result, 
 from pyconsul_agent.agent.checks.external_group import CheckRunnerGroup
 from pyconsul_agent.agent.checks.node_probe import node_probe
 from pyconsul_agent.agent.checks.runners import (
+    BROKEN_OUTPUT,
     CheckDependencies,
     Probe,
+    ProbeLoop,
     Result,
     create_probe,
     log_status,
     output_limit,
-    run_probe,
 )
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING, Thresholds
 from pyconsul_agent.capabilities import VersionGate
@@ -142,8 +143,8 @@ class ExternalChecks:
     async def run(self) -> None:
         """Participate in the group of agents that run external checks, until cancelled."""
         loop = asyncio.get_running_loop()
-        self._tasks.start(self._write_results(), "external results")
-        self._tasks.start(self._publish_reports(), "external reports")
+        self._tasks.keep_running(self._write_results, "external results")
+        self._tasks.keep_running(self._publish_reports, "external reports")
         failing_since = loop.time()
         try:
             while True:
@@ -163,6 +164,7 @@ class ExternalChecks:
             if self._expiry_timer is not None:
                 self._expiry_timer.cancel()
             await self._tasks.close()
+            self._stop_checks()  # a run after a failure then starts them again
 
     def _update_agents(self, agents: tuple[str, ...], *, until: float) -> None:
         if self._expiry_timer is not None:
@@ -173,13 +175,16 @@ class ExternalChecks:
             self._agents = agents
             if self._watch_task is not None:
                 self._watch_task.cancel()
-            self._watch_task = self._tasks.start_task(self._watch_catalog(agents), "external catalog")
+            self._watch_task = self._tasks.keep_running_task(partial(self._watch_catalog, agents), "external catalog")
 
     def _on_session_expired(self) -> None:
         """Stop all checks, because the session may have expired and other agents may take them over."""
         self._log.warn(
             "Stopping external checks: the session was not renewed in time", checks=len(self._running_checks)
         )
+        self._stop_checks()
+
+    def _stop_checks(self) -> None:
         self._agents = ()
         if self._watch_task is not None:
             self._watch_task.cancel()
@@ -380,15 +385,21 @@ class ExternalChecks:
         if has_result(row):
             shared_check.output_due_at = self._dependencies.clock.monotonic() + settings.update_interval_s
             thresholds.resume()
-        coroutine = run_probe(
+        probe_loop = ProbeLoop(
             check,
             partial(self._run_probe, shared_check, probe),
             partial(self._record_result, key),
             self._dependencies.random,
+            self._log,
             first_s_max=FIRST_RUN_S_MAX,
             thresholds=thresholds,
         )
-        self._runners[key] = self._tasks.start_task(coroutine, f"external check {row.node}/{row.check_id}")
+        self._runners[key] = self._tasks.keep_running_task(
+            probe_loop.run,
+            "external check",
+            name=f"external check {row.node}/{row.check_id}",
+            on_keeps_failing=partial(self._record_result, key, row.check_id, CRITICAL, BROKEN_OUTPUT),
+        )
 
     def _stop_runner(self, key: CheckKey) -> None:
         self._unwritten_checks.pop(key, None)

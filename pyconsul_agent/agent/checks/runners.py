@@ -26,8 +26,10 @@ from pyconsul_agent.agent.checks.status import (
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
+from pyconsul_agent.env.defects import EXPECTED_ERRORS, log_defect
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.resolver import resolve_port
+from pyconsul_agent.env.supervisor import is_cancelling
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import UnknownToken
@@ -45,6 +47,7 @@ HELD_UPDATES_S = 1.0
 """The time to read the TTL updates that a planned restart has held."""
 HELD_POLL_S = 0.1
 ALIAS_REFRESH_S = 60.0
+BROKEN_OUTPUT = "The agent cannot run this check because of an internal error. See the agent's log."
 
 
 class Result(Record):
@@ -98,30 +101,50 @@ def create_thresholds(check: CheckType) -> Thresholds:
     return Thresholds(check.success_before_passing, check.failures_before_critical, check.failures_before_warning)
 
 
-async def run_probe(
-    check: CheckType,
-    probe: Probe,
-    report: ReportCallback,
-    rng: random.Random,
-    *,
-    first_s_max: float = math.inf,
-    thresholds: Thresholds | None = None,
-) -> None:
-    """Run the probe within the first interval, and then one interval after each run ends.
+class ProbeLoop:
+    """Runs a probe within the first interval, and then one interval after each run ends.
 
     If `thresholds` is given, its counts are continued.
     """
-    interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
-    thresholds = thresholds or create_thresholds(check)
-    await sleep(rng.uniform(0, min(FIRST_RUN_FRACTION * interval_s, first_s_max)))
-    while True:
-        try:
-            result = await probe()
-        except Exception as error:  # top-level handler: a check that cannot run must not look healthy forever
-            result = Result(CRITICAL, f"check failed to run: {type(error).__name__}: {error}", at_once=True)
-        if status := result.status if result.at_once else thresholds.count(result.status):
-            report(check.check_id, status, result.output)
-        await sleep(interval_s)
+
+    def __init__(
+        self,
+        check: CheckType,
+        probe: Probe,
+        report: ReportCallback,
+        rng: random.Random,
+        log: Log,
+        *,
+        first_s_max: float = math.inf,
+        thresholds: Thresholds | None = None,
+    ) -> None:
+        self._check = check
+        self._probe = probe
+        self._report = report
+        self._random = rng
+        self._log = log
+        self._first_s_max = first_s_max
+        self._thresholds = thresholds or create_thresholds(check)
+
+    async def run(self) -> None:
+        """Probe until cancelled. A run after a failure probes at once, because a result may have been lost."""
+        check = self._check
+        interval_s = max(seconds(check.interval), INTERVAL_S_MIN)
+        delay_s = self._random.uniform(0, min(FIRST_RUN_FRACTION * interval_s, self._first_s_max))
+        self._first_s_max = 0.0
+        await sleep(delay_s)
+        while True:
+            try:
+                result = await self._probe()
+            except Exception as error:  # top-level handler: a check that cannot run must not look healthy forever
+                if is_cancelling():
+                    raise
+                if not isinstance(error, EXPECTED_ERRORS):
+                    log_defect(self._log, "check failed to run", error, check=check.check_id)
+                result = Result(CRITICAL, f"check failed to run: {type(error).__name__}: {error}", at_once=True)
+            if status := result.status if result.at_once else self._thresholds.count(result.status):
+                self._report(check.check_id, status, result.output)
+            await sleep(interval_s)
 
 
 def log_status(log: Log, status: str, **names: str) -> None:

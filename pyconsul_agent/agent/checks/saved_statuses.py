@@ -134,6 +134,7 @@ class SavedStatuses:
                 await sleep(WRITE_INTERVAL_S)
         finally:
             self._state.unwatch(self._wake_writer)
+            self._change_event.set()  # a run after a failure must save what has changed in between
 
     def _wake_writer(self, service_id: str) -> None:
         self._change_event.set()

@@ -121,6 +121,7 @@ class ContainerRegistrar:
         are disabled.
         """
         self._authorizer_of = judge_of
+        self._was_connected = False
         self._denied_scan_count = 0
         """The number of consecutive scans that lacked a permission.
 
@@ -145,7 +146,6 @@ class ContainerRegistrar:
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
         failures = 0
-        was_connected = False
         while True:
             try:
                 async with self._engine.stream(EVENTS_PATH) as events:
@@ -154,11 +154,11 @@ class ContainerRegistrar:
                         "registering containers", which=self._address_mode, services=len(self._known_services)
                     )
                     failures = 0
-                    was_connected = True
+                    self._was_connected = True
                     await self._watch_events(events)
                 self._log.warn("the Docker engine closed its event stream")
             except NetError as error:
-                if was_connected:
+                if self._was_connected:
                     self._log.warn("cannot list containers, leaving their services unchanged", error=str(error))
                 else:
                     self._log.warn("cannot list containers", error=str(error))

@@ -619,8 +619,14 @@ KINDS: Mapping[str, Kind] = {
     ),
     "monitoring-stopped": Kind(
         severity=CRITICAL,
-        when="one of a server's monitoring tasks has ended with an error. That server sends no heartbeat",
+        when="one of a server's monitoring tasks keeps failing. That server sends no heartbeat until it works",
         action="Restart that server, and report the line `task failed` from its log as a bug.",
+    ),
+    "task-failing": Kind(
+        severity=WARNING,
+        when="any other background task of an agent [keeps failing](../guides/troubleshooting.md#reporting-a-bug)",
+        action="Report the line `task failed` from that agent's log as a bug. The agent keeps retrying, and "
+        "a restart may help.",
     ),
     "state-unreadable": Kind(
         severity=WARNING,

@@ -185,6 +185,10 @@ class GossipDriver:
         except (NetError, DecodeError) as error:
             now = self._env.clock.monotonic()
             self.swim.stream_failed(order.id, str(error), now, refused=isinstance(error, DialRefused))
+        except Exception as error:  # last-resort handler: a join or a probe waits for the outcome
+            log_failure(self._log, "unexpected error in a gossip stream", error)
+            now = self._env.clock.monotonic()
+            self.swim.stream_failed(order.id, "internal error", now, refused=False)
         else:
             now = self._env.clock.monotonic()
             if order.purpose is StreamPurpose.PUSH_PULL:

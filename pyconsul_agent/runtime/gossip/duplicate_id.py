@@ -49,6 +49,8 @@ class DuplicateWatch:
         self._answers = answers
         self._is_established = not node_id
         self._suspected_duplicates: asyncio.Queue[Duplicate] = asyncio.Queue(1)
+        self._suspect: Duplicate | None = None
+        """The member that is being checked. If that fails, the next `wait` checks it again."""
         self._cleared_event = asyncio.Event()
         self._cleared_event.set()
 
@@ -80,13 +82,14 @@ class DuplicateWatch:
     async def wait(self) -> Duplicate:
         """Wait until another member is confirmed to have this node's ID, and return that member."""
         while True:
-            duplicate = await self._suspected_duplicates.get()
+            duplicate = self._suspect = self._suspect or await self._suspected_duplicates.get()
             for _ in range(CONFIRMATION_ROUNDS):
                 if not await self._confirm_duplicate(duplicate):
                     break
                 await sleep(CONFIRMATION_INTERVAL_S)
             else:
                 return duplicate
+            self._suspect = None
             if self._suspected_duplicates.empty():
                 self._cleared_event.set()
 

@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import aclosing
+from functools import partial
 from typing import Any
 
 from pyconsul_agent.env.base import Env, Listener
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError, NetTimeout
 from pyconsul_agent.hostport import endpoint
@@ -31,7 +33,7 @@ from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import QueryReceived, Reconnect
 from pyconsul_agent.serf.keys import KeyOutcome
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
-from pyconsul_agent.structs.member import Member, MemberStatus
+from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.instruments import Instruments
@@ -83,9 +85,10 @@ class GossipPool:
             quit=self._stopping.set,
             report=self.reports.receive,
         )
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._task_group: asyncio.TaskGroup | None = None
-        self._owner_task: asyncio.Task[None] | None = None
+        self._tasks = TaskOwner(log)
+        self._finishing_tasks = TaskOwner(log)
+        """The tasks that are not cancelled, but return when the pool stops."""
+        self._is_running = False
         self._listener: Listener | None = None
         self._has_left = False
         self._has_joined = False
@@ -118,18 +121,17 @@ class GossipPool:
             delegate=self._driver.serf,
             rng=self._env.random,
         )
-        ready = asyncio.get_running_loop().create_future()
-        self._owner_task = asyncio.get_running_loop().create_task(
-            self._run_task_group(ready), name=f"gossip {options.serf.pool} {options.name}"
-        )
-        await ready
+        self._is_running = True
+        name = f"gossip {options.serf.pool} {options.name}"
+        self._finishing_tasks.keep_running(self._halt_when_stopping, "gossip", name=name)
+        self._finishing_tasks.keep_running(self._snapshot_file.run, "gossip snapshot")
         now = self._now()
         self._driver.serf.start(now)
         self.has_started = True
         self._driver.swim.start(now)
         self._driver.perform(now)
         if snapshot is not None:
-            self._spawn(self._rejoin(snapshot.alive))
+            self._tasks.keep_running(partial(self._rejoin, snapshot.alive), "gossip rejoin")
 
     async def _bind(self) -> None:
         """Bind TCP and UDP to the same port number."""
@@ -141,24 +143,15 @@ class GossipPool:
             await self._listener.close()
             raise
 
-    async def _run_task_group(self, ready: asyncio.Future[None]) -> None:
-        try:
-            async with asyncio.TaskGroup() as group:
-                self._task_group = group
-                group.create_task(self._snapshot_file.run())
-                if not ready.cancelled():  # it is cancelled if `start` was, in which case `stop` follows
-                    ready.set_result(None)
-                await self._stopping.wait()
-                for task in self._tasks:
-                    task.cancel()
-                self._snapshot_file.finish()
-        finally:
-            self._task_group = None
-            self._driver.halt()
+    async def _halt_when_stopping(self) -> None:
+        await self._stopping.wait()
+        self._snapshot_file.finish()
+        await self._tasks.close()
+        self._driver.halt()
 
     async def stop(self) -> None:
         """Stop without leaving (call `leave` first for that). Safe to call twice."""
-        if self._owner_task is None:
+        if not self._is_running:
             return
         if not self._has_left:
             self._log.warn("Shutdown without a Leave")
@@ -168,17 +161,15 @@ class GossipPool:
         self._driver.halt()
         if self._listener is not None:
             await self._listener.close()
-        owner, self._owner_task = self._owner_task, None
-        await owner
+        self._is_running = False
+        await self._finishing_tasks.finish()
         self._driver.streams.close()
 
     def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
-        if self._task_group is None or self._stopping.is_set():
+        if not self._is_running or self._stopping.is_set():
             coroutine.close()
             return
-        task = self._task_group.create_task(coroutine)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        self._tasks.start(coroutine, "gossip stream")
 
     def _now(self) -> float:
         return self._env.clock.monotonic()
@@ -485,10 +476,16 @@ class GossipPool:
 
     def read_gauges(self) -> Iterator[tuple[str, float, Mapping[str, str]]]:
         """Return the gauges, or none if the pool is not running. Called once per metrics interval."""
-        return self._meter.sample_stats(self.stats()) if self._owner_task is not None else iter(())
+        return self._meter.sample_stats(self.stats()) if self._is_running else iter(())
 
-    def subscribe(self) -> Subscription:
-        """Subscribe to all future member events, user events and queries."""
+    def subscribe(self, *, with_members: bool = False) -> Subscription:
+        """Subscribe to all future member events, user events and queries.
+
+        With `with_members`, a join of each known member comes first.
+        """
         subscription = Subscription(self._driver.subscriptions.remove)
         self._driver.subscriptions.append(subscription)
+        if with_members:
+            for member in self.members():
+                subscription.put(MemberEvent(MemberEventKind.JOIN, member))
         return subscription

@@ -93,7 +93,7 @@ class ServerSearch:
         self._started = True
         if self._options.on_network:
             await self._open()
-        self._tasks.start(self._run(), "search for servers")
+        self._tasks.keep_running(self._run, "search for servers")
 
     async def stop(self) -> None:
         """Stop searching and responding, and save the known servers."""
@@ -180,7 +180,10 @@ class ServerSearch:
         finally:
             for task in tasks:
                 task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, Exception):
+                raise outcome
 
     async def _contact(self, address: str) -> None:
         try:

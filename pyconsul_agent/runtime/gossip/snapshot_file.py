@@ -88,12 +88,12 @@ class SnapshotFile:
     async def run(self) -> None:
         """Perform queued writes until `finish` is called."""
         while True:
-            await self._wake.wait()
             self._wake.clear()
             while self._pending_writes:
                 await self._write_one(self._pending_writes.popleft())
             if self._finishing:
                 return
+            await self._wake.wait()
 
     async def _write_one(self, effect: AppendSnapshot | ReplaceSnapshot) -> None:
         path = self._path

@@ -15,7 +15,7 @@ import asyncio
 import hashlib
 import itertools
 import random
-from collections.abc import Callable, Coroutine, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -172,7 +172,7 @@ class RaftNode(RaftStatus):
             ("raft snapshots by size", self._snapshotter.run_by_size),
             ("raft file checks", self._snapshotter.run_file_checks),
         ):
-            self._tasks.start(self._run_critical_task(task_function), name)
+            self._tasks.start_vital(task_function, name, self.stop_with_error)
 
     def _new_log_id(self) -> bytes:
         """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
@@ -244,17 +244,6 @@ class RaftNode(RaftStatus):
             policy=self._snapshot_policy,
             meter=self._meter,
         )
-
-    async def _run_critical_task(self, task_function: Callable[[], Coroutine[Any, Any, None]]) -> None:
-        """Run a task that Raft cannot do without, and stop Raft if it fails.
-
-        This takes a function instead of a coroutine, so that none is left unawaited if the server stops before the task
-        runs.
-        """
-        try:
-            await task_function()
-        except Exception as error:
-            self.stop_with_error(error)
 
     def stop_with_error(self, error: Exception) -> None:
         """Stop Raft because of a fatal error, so that nothing more is acknowledged."""

@@ -310,6 +310,9 @@ class Peers:
                 await source.close()
         except (*CONNECTION_ERRORS, StorageError) as error:
             self.log.warn("failed to send a snapshot", peer=request.to.id, error=describe_error(error))
+        except Exception:  # the core sends this peer nothing else until it has the outcome
+            self.events.replied(request.sequence, None)
+            raise
         self.events.replied(request.sequence, reply)
 
     async def _stream_snapshot(

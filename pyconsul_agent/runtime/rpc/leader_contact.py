@@ -40,6 +40,7 @@ class LeaderContact(Generic[ServerT]):
         self._ask_leader = ask_leader
         self._search_s = search_s
         self._check_at = 0.0
+        self._has_failed = False
         self._log = log
         self._limits: dict[Timeout, None] = {}
         self._call_started = Notifier()
@@ -50,6 +51,9 @@ class LeaderContact(Generic[ServerT]):
 
     async def guard(self, call: Coroutine[Any, Any, ReplyT]) -> ReplyT:
         """Await a call. Raises NoLeader if the contact is lost first."""
+        if self._has_failed:
+            call.close()
+            raise NoLeader
         limit = timeout(None)
         try:
             async with limit:
@@ -72,19 +76,34 @@ class LeaderContact(Generic[ServerT]):
         self._check_at = next_tick_at() + CONTACT_INTERVAL_S - TICK_S
 
     async def run(self) -> None:
-        """Check the contact until cancelled."""
-        loop = asyncio.get_running_loop()
+        """Check the contact until cancelled.
+
+        After a failure, nothing would notice a lost leader, and a lock's holder could wait beyond the lock delay. So
+        all calls fail until the next run.
+        """
+        self._has_failed = False
+        try:
+            await self._check_regularly()
+        except Exception:
+            self._has_failed = True
+            self._fail_calls()
+            raise
+
+    async def _check_regularly(self) -> None:
         while True:
             await self._call_started.until(lambda: self._limits)
             self._schedule_check()
             await self._wait_for_check()
             if not self._limits or await self._find_leader():
                 continue
-            limits, self._limits = self._limits, {}
-            if limits:
-                self._log.warn("no contact with a leader, failing the queries that need one", queries=len(limits))
-            for limit in limits:
-                limit.reschedule(loop.time())
+            if count := len(self._limits):
+                self._log.warn("no contact with a leader, failing the queries that need one", queries=count)
+            self._fail_calls()
+
+    def _fail_calls(self) -> None:
+        limits, self._limits = self._limits, {}
+        for limit in limits:
+            limit.reschedule(asyncio.get_running_loop().time())
 
     async def _wait_for_check(self) -> None:
         reached_at = None

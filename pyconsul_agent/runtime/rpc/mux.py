@@ -281,8 +281,10 @@ class MuxConnection:
             receive_task.cancel()
             self.end()
             self._writer.close()  # close before awaiting anything, because the wait may be cancelled
-            await asyncio.gather(receive_task, return_exceptions=True)
+            (outcome,) = await asyncio.gather(receive_task, return_exceptions=True)
             await close_writer(self._writer)
+        if isinstance(outcome, Exception):
+            raise outcome
         return self.session.ended or ""
 
     async def _receive_loop(self) -> None:
@@ -299,6 +301,9 @@ class MuxConnection:
             self.end("EOF")
         except (OSError, ConnectionLost) as error:
             self.end(f"connection lost: {error}")
+        except Exception:  # the calls would otherwise wait for replies that nothing reads
+            self.end("internal error")
+            raise
 
     def _on_bytes(self, data: bytes) -> None:
         if self.session.ended is None:

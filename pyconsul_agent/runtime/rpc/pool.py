@@ -232,7 +232,7 @@ class RPCPool:
         task.add_done_callback(lambda _: session.abort())
         if not self._reaping:
             self._reaping = True
-            self._tasks.start(self._reap(), "reap sessions")
+            self._tasks.keep_running(self._reap, "reap sessions")
         return session
 
     async def _run(self, server: ServerAddress, session: ServerSession) -> None:

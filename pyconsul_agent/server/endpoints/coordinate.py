@@ -6,7 +6,10 @@ from collections.abc import Callable
 
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.errors import LeadershipTransferInProgress, RestoredWhileCommitting, RPCError
+from pyconsul_agent.errors import (
+    RPCError,
+    is_planned_interruption,
+)
 from pyconsul_agent.server.acl.view import View
 from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
@@ -71,8 +74,7 @@ class Coordinates(StoreService):
                     self._proposer, CommandType.COORDINATES | IGNORE_UNKNOWN, rows[offset : offset + BATCH_ROWS]
                 )
             except RPCError as error:
-                is_planned = isinstance(error.__cause__, LeadershipTransferInProgress | RestoredWhileCommitting)
-                log = self._log.debug if is_planned else self._log.warn
+                log = self._log.debug if is_planned_interruption(error) else self._log.warn
                 log("Batch update failed", error=str(error))
                 return
 

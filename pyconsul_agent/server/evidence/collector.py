@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -36,9 +36,10 @@ class EvidenceCollector:
         self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
         self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
 
-    async def run(self) -> None:
-        """Run both probes until cancelled. Raft must have started."""
-        await run_until_first_done(self.commits.run(), self.links.run())
+    def start(self, tasks: TaskOwner) -> None:
+        """Start both probes. Raft must have started."""
+        tasks.keep_running(self.commits.run, "health data collection")
+        tasks.keep_running(self.links.run, "health data collection")
 
     def stats(self) -> RaftStats:
         """Return the response to `Status.RaftStats`."""

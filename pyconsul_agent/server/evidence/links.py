@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.env.base import Clock
+from pyconsul_agent.env.supervisor import is_cancelling
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.env.timeouts import timeout
@@ -62,7 +63,8 @@ class LinkProbe:
                     await run_all([self._check(peer) for peer in due_peers])
                 await next_tick()
         finally:
-            await self._pool.close()
+            if is_cancelling():  # after a failure, the next run needs the pool
+                await self._pool.close()
 
     def _is_due(self, peer: Server) -> bool:
         result = self._results.get(peer.id)

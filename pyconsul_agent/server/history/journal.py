@@ -180,13 +180,13 @@ class Journal:
             self.values.change(self._config.kv_prefixes, 0)
         self._running = True
         self._write_due.set()
-        self._tasks.start(self._write_loop(), "journal")
+        self._tasks.keep_running(self._write_loop, "journal")
 
     async def stop(self) -> None:
         """Write the remaining rows and stop. Raft must have stopped already."""
         self._running = False
         self.write_now(sync=True)
-        await self._tasks.wait_cancelled()
+        await self._tasks.finish()
 
     # --- calls from the recorder --------------------------------------------------------------------------------------
 
@@ -446,12 +446,16 @@ class Journal:
                 await self._write()
             except OSError as error:
                 self._on_write_failed(error)
+            except Exception as error:  # the next run repeats the write, as after a disk error
+                self._on_write_failed(error)
+                self._write_due.set()
+                raise
             if self._unwritten_bytes or self.write_error:
                 self._schedule_write(WRITE_AFTER_S)
             else:
                 self._schedule_write(min(IDLE_S, self._config.max_age_s / SEGMENTS_PER_LIMIT))
 
-    def _on_write_failed(self, error: OSError) -> None:
+    def _on_write_failed(self, error: Exception) -> None:
         if isinstance(error, SegmentLost):
             self.drop_damaged(error.segment)
             # The metadata files may have been removed too.

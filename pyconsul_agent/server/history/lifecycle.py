@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Env
@@ -164,7 +165,7 @@ class JournalLifecycle:
         )
         is_fetching, self._attempts_left = self._attempts_left > 0, FETCH_ATTEMPTS_MAX
         if not is_fetching:
-            self._tasks.start(self._fetch_term_start(journal), "journal history lookup")
+            self._tasks.keep_running(partial(self._fetch_term_start, journal), "journal history lookup")
 
     async def _fetch_term_start(self, journal: Journal) -> None:
         """Ask the leader how the current term began, which a snapshot does not record.

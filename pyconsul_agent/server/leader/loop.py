@@ -9,12 +9,20 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from functools import partial
 from typing import Any, Protocol
 
+from pyconsul_agent.env.defect_record import TaskKind
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.supervisor import Supervisor
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import LeadershipLost, LeadershipTransferInProgress, RestoredWhileCommitting, RPCError
+from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.errors import (
+    LeadershipLost,
+    RPCError,
+    is_planned_interruption,
+)
 from pyconsul_agent.runtime.raft.proposals import acting_as
 from pyconsul_agent.server.leader.reconcile import Reconciler
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
@@ -23,7 +31,6 @@ from pyconsul_agent.structs.member import Member, MemberEvent
 
 RECONCILE_INTERVAL_S = 60.0
 BARRIER_TIMEOUT_S = 120.0
-RETRY_S = 5.0
 REASSERT_TIMEOUT_S = 60.0
 MEMBER_EVENTS_MAX = 4096
 """The maximum number of queued member events. If any are dropped, a full reconciliation makes up for them."""
@@ -35,6 +42,11 @@ class Duty(Protocol):
     """A task that runs for as long as this server is the leader."""
 
     def __call__(self) -> Coroutine[Any, Any, None]: ...
+
+
+async def _run_duty(duty: Duty, name: str) -> None:
+    with acting_as("leader:" + name.lower().replace(" ", "-")):
+        await duty()
 
 
 class LeaderLoop:
@@ -145,22 +157,32 @@ class LeaderLoop:
             self._announce_leadership()
         except ValueError as error:
             self._log.error("failed to broadcast new leader event", error=str(error))
+        except Exception as error:  # a leader without its duties would never become ready for reads
+            log_failure(self._log, "failed to broadcast new leader event", error)
+        supervisor = Supervisor(self._log, TaskKind("leader"), on_expected_error=self._log_failed_round)
         self._duty_tasks = duty_tasks = TaskOwner(self._log)
         try:
-            while True:
-                try:
-                    with acting_as(MEMBERS):
-                        await self._run_round()
-                except LeadershipTransferInProgress as error:
-                    self._log.debug("planned work interrupted the leader duties", reason=str(error))
-                    await sleep(RETRY_S)
-                except Exception as error:
-                    # Catch everything: otherwise this server would remain the leader but never become ready for reads.
-                    self._log.error("leader duties failed, trying again", error=f"{type(error).__name__}: {error}")
-                    await sleep(RETRY_S)
+            await supervisor.run(self._run_rounds)
         finally:
             self.ready = False
             await duty_tasks.close()
+
+    async def _run_rounds(self) -> None:
+        while True:
+            with acting_as(MEMBERS):
+                await self._run_round()
+
+    def _log_failed_round(self, error: BaseException) -> None:
+        if is_planned_interruption(error):
+            self._log.debug("planned work interrupted the leader duties", reason=str(error))
+        else:
+            log_failure(self._log, "leader duties failed, trying again", error)
+
+    def _log_failed_duty(self, name: str, error: BaseException) -> None:
+        if is_planned_interruption(error):
+            self._log.debug("planned work interrupted a leader duty", duty=name, reason=str(error))
+        else:
+            log_failure(self._log, "leader duty failed, trying again", error, duty=name)
 
     async def _establish_all(self) -> None:
         with acting_as(ESTABLISH):
@@ -173,7 +195,10 @@ class LeaderLoop:
 
     def _start_duties(self, duties: Sequence[tuple[str, Duty]]) -> None:
         for name, duty in duties:
-            self._started_duties[name] = duty, self._duty_tasks.start_task(self._supervise_duty(duty, name), name)
+            task = self._duty_tasks.keep_running_task(
+                partial(_run_duty, duty, name), name, on_expected_error=partial(self._log_failed_duty, name)
+            )
+            self._started_duties[name] = duty, task
 
     async def restart(self, name: str) -> None:
         """Cancel a duty and start it again. Only another duty may call this."""
@@ -199,19 +224,6 @@ class LeaderLoop:
             if not waiter.done():
                 waiter.set_result(None)
         self._reassert_waiters.clear()
-
-    async def _supervise_duty(self, duty: Duty, name: str) -> None:
-        """Run a duty, and restart it whenever it fails, because nothing else does its work."""
-        while True:
-            try:
-                with acting_as("leader:" + name.lower().replace(" ", "-")):
-                    return await duty()
-            except (LeadershipTransferInProgress, RestoredWhileCommitting) as error:
-                self._log.debug("planned work interrupted a leader duty", duty=name, reason=str(error))
-                await sleep(RETRY_S)
-            except Exception as error:
-                self._log.error("leader duty failed, trying again", duty=name, error=f"{type(error).__name__}: {error}")
-                await sleep(RETRY_S)
 
     async def _run_round(self) -> None:
         """Issue a barrier, establish leadership if needed, reconcile all members, then handle events for a minute."""

@@ -14,8 +14,10 @@ import heapq
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.defect_record import TaskKind
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.env.supervisor import Supervisor
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
@@ -152,12 +154,23 @@ class SessionExpiry:
         self._timers.restart(self._store.tables.sessions.scan(), self._now())
         self._destroy_attempts.clear()
         try:
-            while True:
-                await self._wait_for_deadline()
-                for session_ids in batches(self._timers.pop_expired(self._now())):
-                    await asyncio.gather(*map(self._destroy, session_ids))  # they share one commit
+            # A failure must not restart the timers, which would extend every session.
+            await Supervisor(self._log, TaskKind("session timers")).run(self._destroy_expired)
         finally:
             self._timers.stop()
+
+    async def _destroy_expired(self) -> None:
+        while True:
+            await self._wait_for_deadline()
+            expired_ids = self._timers.pop_expired(self._now())
+            try:
+                for session_ids in batches(expired_ids):
+                    await asyncio.gather(*map(self._destroy, session_ids))  # they share one commit
+            except Exception:  # leave them to the next run
+                for session_id in expired_ids:
+                    if not self._timers.has_timer(session_id):
+                        self._timers.set(session_id, self._now())
+                raise
 
     async def _wait_for_deadline(self) -> None:
         notifier = self._timers.moved_forward

@@ -178,9 +178,14 @@ class PeeringStreams:
             if task.done() or (key not in desired_tasks and ("end", key[1]) not in desired_tasks):
                 self._tasks.pop(key).cancel()
         for key in sorted(desired_tasks.keys() - self._tasks.keys()):
-            self._tasks[key] = self._task_owner.start_task(desired_tasks[key](), f"peering {key[0]}")
+            self._tasks[key] = self._task_owner.keep_running_task(
+                desired_tasks[key], f"peering {key[0]}", on_expected_error=self._log_failed_task
+            )
         self._link_statuses = {key: link for key, link in self._link_statuses.items() if key in peerings}
         self._stream_secrets = {key: secret for key, secret in self._stream_secrets.items() if key in peerings}
+
+    def _log_failed_task(self, error: BaseException) -> None:
+        self._log.warn("a peering's task was interrupted, trying again", error=str(error))
 
     async def _do_housekeeping(self) -> None:
         rows = self._rows

@@ -11,7 +11,7 @@ import pytest
 from pyconsul_agent.agent.checks import python_worker, script, tcp
 from pyconsul_agent.agent.checks.os_service import os_service_probe
 from pyconsul_agent.agent.checks.python import python_probe
-from pyconsul_agent.agent.checks.runners import Result, run_probe
+from pyconsul_agent.agent.checks.runners import ProbeLoop, Result
 from pyconsul_agent.agent.checks.script import script_probe
 from pyconsul_agent.agent.checks.udp import udp_probe
 from pyconsul_agent.env.base import ProcessResult
@@ -25,6 +25,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, check_type_name, runs_code
 from tests.support.checks import WebServer, make_tools, outcome
 from tests.support.loops import run_async, run_sim
+from tests.support.memory_net import Recorder
 from tests.support.waiting import wait_for
 
 TEN = duration(10)
@@ -346,7 +347,9 @@ def test_probe_exception_is_critical_and_check_continues():
             return Result("passing", "fine")
 
         check = CheckType(check_id="c", interval=TEN, failures_before_critical=3)
-        task = asyncio.create_task(run_probe(check, probe, lambda *report: reports.append(report), random.Random(1)))
+        task = asyncio.create_task(
+            ProbeLoop(check, probe, lambda *report: reports.append(report), random.Random(1), Recorder()).run()
+        )
         await asyncio.sleep(39)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
@@ -372,7 +375,7 @@ def test_first_runs_are_staggered_and_minimum_interval_is_1s():
                 return Result("passing", "")
 
             check = CheckType(check_id=str(seed), interval=duration(0.001))
-            return asyncio.create_task(run_probe(check, probe, lambda *_: None, random.Random(seed)))
+            return asyncio.create_task(ProbeLoop(check, probe, lambda *_: None, random.Random(seed), Recorder()).run())
 
         tasks = [run_one(seed) for seed in range(50)]
         await asyncio.sleep(2.5)

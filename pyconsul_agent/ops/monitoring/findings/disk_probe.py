@@ -90,9 +90,13 @@ class DiskProbe:
         except OSError as error:
             self._inspection = replace(self._inspection, space=None)
             self._inspect_error = error.strerror or str(error)
+        except Exception:  # the last result must not pass for a current one
+            self._inspect_error = "internal error"
+            raise
         else:
             self._inspect_error = None
-        self._inspect_stopwatch.stop(self._now())
+        finally:
+            self._inspect_stopwatch.stop(self._now())
 
     def _read_directory(self) -> Inspection:
         options = self._options
@@ -121,7 +125,8 @@ class DiskProbe:
         else:
             self._write_error = None
             self._write_due_at = self._now() + WRITE_INTERVAL_S
-        self._write_stopwatch.stop(self._now())
+        finally:
+            self._write_stopwatch.stop(self._now())
 
     def _append_and_sync(self) -> None:
         files = self._files

@@ -21,7 +21,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.env.tasks import TaskOwner, run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
@@ -29,6 +29,7 @@ from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspe
 from pyconsul_agent.ops.monitoring.findings.disk_probe import DiskProbe
 from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
 from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
+from pyconsul_agent.ops.monitoring.findings.progress_rules import task_faults
 from pyconsul_agent.ops.monitoring.findings.registration_tokens import RegistrationTokens
 from pyconsul_agent.ops.monitoring.findings.revert_detector import RevertDetector
 from pyconsul_agent.ops.monitoring.kinds import KINDS
@@ -157,12 +158,32 @@ class Findings:
         self._denied_secret: str | None = None
         self._gauge_labels: set[tuple[str, str]] = set()
 
-    async def run(self) -> None:
-        """Run the checks until cancelled."""
-        if isinstance(self._node, ClientNode):
-            await self._poll_regularly()
-        else:
-            await self._node.monitoring.watchdog.run("findings", self._poll_regularly)
+    def start(self, tasks: TaskOwner) -> None:
+        """Start the regular checks."""
+        tasks.keep_running(
+            self._poll_regularly,
+            "findings",
+            is_monitoring=self._options.server,
+            on_keeps_failing=self._report_own_failure,
+        )
+
+    def _report_own_failure(self) -> None:
+        """Report that the checks keep failing. The last findings stay, because nothing shows that they have ended."""
+        observations = self._with_failing_tasks(Observations(node=self._options.node_name))
+        self._tracker.add_faults(list(task_faults(observations)))
+        if not isinstance(self._node, ClientNode):
+            self._node.monitoring.set_findings(self._tracker.conditions)
+        self._node.reports.publish(
+            self._tracker.reported_faults, is_leader=False, valid_s=DIAGNOSIS_VALID_INTERVALS * INTERVAL_S
+        )
+
+    def _with_failing_tasks(self, observations: Observations) -> Observations:
+        defects = self._log.defects
+        return replace(
+            observations,
+            failing_monitoring=defects.failing_kinds(is_monitoring=True),
+            failing_tasks=defects.failing_kinds(is_monitoring=False),
+        )
 
     async def _poll_regularly(self) -> None:
         try:
@@ -171,10 +192,11 @@ class Findings:
                 async with self._poll_lock:
                     await self._poll()
                 await self._wait_for_next_poll(seen_version)
-        finally:
+        except asyncio.CancelledError:
             disk, self._disk = self._disk, None  # a request during the shutdown must not start another job
             if disk is not None:
                 await disk.close()
+            raise
 
     async def _wait_for_next_poll(self, seen_version: int) -> None:
         """Wait for one interval. A client that is cut off checks again as soon as its outage may have ended."""
@@ -260,6 +282,7 @@ class Findings:
         )
         if not options.server:
             observations = self._with_lost_index(observations)
+        observations = self._with_failing_tasks(observations)
         self._tracker.evaluate(observations, clock.monotonic())
         if not isinstance(node, ClientNode):
             node.monitoring.set_findings(self._tracker.conditions)

@@ -55,6 +55,14 @@ class FindingTracker:
         self.conditions = tuple(_presentable(fault, observations, now - start_times[fault.key]) for fault in all_faults)
         self.findings = tuple(_to_finding(condition, observations) for condition in self.conditions)
 
+    def add_faults(self, faults: Sequence[Condition]) -> None:
+        """Put this agent's faults into `conditions` and `reported_faults`, when `evaluate` cannot run."""
+        replaced_keys = {(fault.kind, fault.node) for fault in faults}
+        kept_conditions = [old for old in self.conditions if (old.kind, old.node) not in replaced_keys]
+        kept_faults = [old for old in self.reported_faults if (old.kind, old.node) not in replaced_keys]
+        self.conditions = (*faults, *kept_conditions)
+        self.reported_faults = (*_shareable_faults(faults, self._observations), *kept_faults)
+
     @property
     def is_settling(self) -> bool:
         """Whether a fault that is reported to other agents is likely to clear within seconds."""

@@ -6,7 +6,6 @@ from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
-from pyconsul_agent.ops.monitoring.watchdog import Watchdog
 from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.ca_lifetimes import validity_periods
 from pyconsul_agent.server.directory import datacenter_servers
@@ -37,8 +36,7 @@ SCAN_INTERVAL_S = 10.0
 class ServerObserver:
     """Collects a server's observations."""
 
-    def __init__(self, parts: MonitoredParts, watchdog: Watchdog) -> None:
-        self._watchdog = watchdog
+    def __init__(self, parts: MonitoredParts) -> None:
         self._expected_servers = ExpectedServers()
         self._ca_error = parts.ca_error
         self._quota_status = parts.quota_status
@@ -58,6 +56,13 @@ class ServerObserver:
 
     async def observe(self) -> ServerObservations:
         """Return the current observations. Those derived from the state date from the last scan."""
+        try:
+            return await self._observe()
+        except Exception:  # a scan that has failed must not count as done
+            self._scanned_versions.clear()
+            raise
+
+    async def _observe(self) -> ServerObservations:
         core = self._core
         await self._scan_state()
         self._count_servers()
@@ -90,7 +95,6 @@ class ServerObserver:
             log_detached_reason=core.raft.storage.detached_reason,
             snapshot_repair_error=core.raft.snapshot_repair_error,
             journal_fails=bool(core.history.write_error),
-            dead_tasks=tuple(sorted(self._watchdog.dead_tasks)),
             unreadable_rows=self.unreadable_rows,
             lacks_connect_ca=is_leader and self._lacks_connect_ca(),
             connect_ca_error=(self._ca_error() or "") if is_leader else "",

@@ -184,11 +184,18 @@ def overload_faults(observations: Observations) -> Iterator[Condition]:
         yield Condition("renewal-failing", observations.node, summary)
 
 
-def notification_faults(observations: Observations) -> Iterator[Condition]:
-    """Report a server whose monitoring has stopped, or that would send notifications elsewhere as the leader."""
-    for name in observations.server.dead_tasks:
-        summary = f'The task "{name}" has failed, so problems may go unreported.'
+def task_faults(observations: Observations) -> Iterator[Condition]:
+    """Report the tasks that keep failing."""
+    for name in observations.failing_monitoring:
+        summary = f'The task "{name}" keeps failing, so problems may go unreported.'
         yield Condition("monitoring-stopped", observations.node, summary, name)
+    if observations.failing_tasks:
+        summary = f"These tasks keep failing because of an internal error: {', '.join(observations.failing_tasks)}."
+        yield Condition("task-failing", observations.node, summary)
+
+
+def notification_faults(observations: Observations) -> Iterator[Condition]:
+    """Report a server that would send notifications elsewhere as the leader."""
     if observations.notification_settings:
         for peer in observations.peers:
             if (

@@ -401,6 +401,7 @@ RULES: tuple[Callable[[Observations], Iterable[Condition]], ...] = (
     progress_rules.raft_file_faults,
     progress_rules.quota_faults,
     progress_rules.overload_faults,
+    progress_rules.task_faults,
     progress_rules.notification_faults,
     progress_rules.proxy_faults,
     _report_unobserved,

@@ -9,6 +9,7 @@ from functools import partial
 from pyconsul_agent.capabilities import Capability, supports
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.env.supervisor import Work
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
@@ -52,6 +53,7 @@ class Dispatcher:
         self._updated = Notifier()
         self._write_outage_s: float | None = None
         self._is_current = False
+        self._has_resumed = False
         self._working_term = 0
         """The last term in which this server saw the cluster work."""
         self._observed_at = self._now()
@@ -62,8 +64,8 @@ class Dispatcher:
             file = IncidentFile(sender.env, sender.log, data_dir)
             self._start("incident file", partial(self._persist_write_outages, file))
 
-    def _start(self, name: str, task: Callable[[], Awaitable[None]]) -> None:
-        self._tasks.start(self._monitor.watchdog.run(name, task), name)
+    def _start(self, name: str, work: Work) -> None:
+        self._tasks.keep_running(work, name, is_monitoring=True)
 
     def set_receivers(self, receivers: Sequence[Receiver]) -> None:
         """Replace the list of receivers. One that was only edited keeps its timers and its incidents."""
@@ -80,8 +82,8 @@ class Dispatcher:
                 task.cancel()
         for receiver in unassigned:
             channel = Channel(receiver, self._sender, self._table, self._updated)
-            delivery = self._monitor.watchdog.run("notification delivery", channel.deliver)
-            channels[receiver] = (channel, self._tasks.start_task(delivery, "notification delivery"))
+            task = self._tasks.keep_running_task(channel.deliver, "notification delivery", is_monitoring=True)
+            channels[receiver] = (channel, task)
         self._channel_tasks = dict(channels[receiver] for receiver in receivers)
         self._sender.wake()
 
@@ -177,8 +179,7 @@ class Dispatcher:
         leader_age_s = raft.leader_age_s
         return leader_age_s is not None and leader_age_s > NEW_LEADER_S
 
-    async def _persist_write_outages(self, file: IncidentFile) -> None:
-        """Resume the incidents that this server reported before it restarted, and then save each change."""
+    async def _resume_write_outages(self, file: IncidentFile) -> None:
         for key, incident in (await file.load()).items():
             channels = {channel.receiver: channel for channel in self._channel_tasks if channel.write_outage is None}
             if receiver := find_receiver(
@@ -186,6 +187,12 @@ class Dispatcher:
             ):
                 channels[receiver].write_outage = incident
                 self._sender.wake()
+
+    async def _persist_write_outages(self, file: IncidentFile) -> None:
+        """Resume the incidents that this server reported before it restarted, and then save each change."""
+        if not self._has_resumed:  # after a failure, the file may have incidents that have ended since
+            self._has_resumed = True
+            await self._resume_write_outages(file)
         while True:
             seen_version = self._updated.version
             incidents = {

@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Awaitable, Sequence
 from datetime import UTC
 from email.utils import parsedate_to_datetime
+from functools import partial
 from urllib.parse import urlsplit
 
 from pyconsul_agent.agent.outgoing.client import Client
@@ -20,7 +21,7 @@ from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
 from pyconsul_agent.ops.monitoring.notifications.channel import Sender
 from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher
-from pyconsul_agent.ops.monitoring.notifications.heartbeat import Heartbeat
+from pyconsul_agent.ops.monitoring.notifications.heartbeat import HEARTBEAT_TASK, Heartbeat
 from pyconsul_agent.ops.monitoring.notifications.last_message import FatalErrorNotifier
 from pyconsul_agent.ops.monitoring.notifications.messages import Message
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
@@ -68,9 +69,9 @@ class Notifications:
         monitor.send_test = self._send_test
         self._fatal_error_notifier = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)
-        self._tasks.start(monitor.watchdog.run("heartbeat", self._heartbeat.run), "heartbeat")
-        self._tasks.start(
-            self._fatal_error_notifier.resolve(lambda: bool(monitor.raft.leader_id)), "fatal error resolution"
+        self._tasks.keep_running(self._heartbeat.run, HEARTBEAT_TASK, is_monitoring=True)
+        self._tasks.keep_running(
+            partial(self._fatal_error_notifier.resolve, lambda: bool(monitor.raft.leader_id)), "fatal error resolution"
         )
 
     def apply_options(self, options: Options) -> None:

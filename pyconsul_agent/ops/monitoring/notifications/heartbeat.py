@@ -12,6 +12,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.ops.monitoring.problems.monitor import BATCH_S, ProblemMonitor
 
+HEARTBEAT_TASK = "heartbeat"
 COMMIT_TIMEOUT_S = 10.0
 RETRY_DELAY_S = 10.0
 FIRST_CALL_DELAY_S_MAX = 60.0
@@ -42,6 +43,8 @@ class Heartbeat:
         self.url = ""
         """The URL to call, or empty for none."""
         self._interval_s = FIRST_CALL_DELAY_S_MAX
+        self._called_at = self._now()
+        self._wait_s_max = FIRST_CALL_DELAY_S_MAX
         self._reconfigured = Notifier()
         self.error: str | None = None
         """Why the last call failed, while this server is the leader."""
@@ -56,8 +59,6 @@ class Heartbeat:
 
     async def run(self) -> None:
         """Call the URL after each interval, until cancelled."""
-        called_at = self._now()
-        wait_s_max = FIRST_CALL_DELAY_S_MAX
         while True:
             await self._reconfigured.until(lambda: self.url)
             if not self._raft.is_leader:
@@ -66,16 +67,19 @@ class Heartbeat:
                 await sleep(BATCH_S)
                 continue
             try:
-                async with timeout(called_at + min(self._interval_s, wait_s_max) - self._now()):
+                async with timeout(self._called_at + min(self._interval_s, self._wait_s_max) - self._now()):
                     await self._reconfigured.after(self._reconfigured.version)
             except TimeoutError:
-                called_at = self._now()
-                wait_s_max = math.inf if await self._beat() else RETRY_DELAY_S
+                self._called_at = self._now()
+                self._wait_s_max = RETRY_DELAY_S
+                if await self._beat():
+                    self._wait_s_max = math.inf
 
     def _is_paused(self) -> bool:
         reason = None
-        if self._monitor.watchdog.dead_tasks:
-            reason = "a monitoring task has failed"
+        # If this task paused for its own failures, it would skip the step that fails, and seem to have recovered.
+        if set(self._log.defects.failing_kinds(is_monitoring=True)) - {HEARTBEAT_TASK}:
+            reason = "a monitoring task keeps failing"
         elif self._is_blocked():
             reason = "a critical message reaches no receiver"
         if reason and reason != self._pause_reason:

@@ -23,7 +23,6 @@ from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
 from pyconsul_agent.ops.monitoring.problems.grouping import by_topic_in_slices, describe_problem, to_problem
 from pyconsul_agent.ops.monitoring.problems.maintenance import MaintenanceTimes
-from pyconsul_agent.ops.monitoring.watchdog import Watchdog
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
@@ -81,8 +80,7 @@ class ProblemMonitor(RPCService):
         self._name = core.config.node_name
         self.store = core.store
         self.raft = core.raft
-        self.watchdog = Watchdog()
-        self.observer = ServerObserver(parts, self.watchdog)
+        self.observer = ServerObserver(parts)
         self.findings: Sequence[Condition] = ()
         self.changed = Notifier()
         """Notified when the conditions, the incidents or this server's role may have changed."""
@@ -114,9 +112,6 @@ class ProblemMonitor(RPCService):
         """Store the losses while this server is the leader, until cancelled."""
         self.has_started = True
         self.changed.notify()
-        await self.watchdog.run("problem monitor", self._store_after_changes)
-
-    async def _store_after_changes(self) -> None:
         while True:
             await sleep(BATCH_S)
             seen_version = self.changed.version

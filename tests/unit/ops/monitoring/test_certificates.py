@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from pyconsul_agent.app.auto_reload import INTERVAL_S, reload_when_changed
+from pyconsul_agent.app.auto_reload import INTERVAL_S, AutoReload
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
 from tests.support.certificates import DAY, SERVER, Authority
@@ -96,7 +96,7 @@ def test_reload_is_triggered_after_files_settle():
 
     async def main():
         loop = asyncio.get_running_loop()
-        task = asyncio.ensure_future(reload_when_changed(look, lambda: reload_times.append(loop.time())))
+        task = asyncio.ensure_future(AutoReload(look, lambda: reload_times.append(loop.time())).run())
         await asyncio.sleep(INTERVAL_S * 3.5)
         assert reload_times == []
         file_state[0] = "half"
