@@ -221,7 +221,7 @@ class Persistence:
 
     def save_service(self, service: NodeService, token: str) -> None:
         """Queue a service to be saved."""
-        body = {"Token": token, "Service": gojson.render(service), "Source": REMOTE}
+        body = {"Token": token, "Service": service, "Source": REMOTE}
         if service.locally_registered_as_sidecar:
             body["LocallyRegisteredAsSidecar"] = True
         self._write("services", service.id, body)
@@ -232,12 +232,7 @@ class Persistence:
 
     def save_check(self, check: HealthCheck, definition: CheckType | None, token: str, *, source: str = REMOTE) -> None:
         """Queue a check to be saved."""
-        kind = None if definition is None else gojson.render(definition)
-        self._write(
-            "checks",
-            check.check_id,
-            {"Check": gojson.render(check), "ChkType": kind, "Token": token, "Source": source},
-        )
+        self._write("checks", check.check_id, {"Check": check, "ChkType": definition, "Token": token, "Source": source})
 
     def remove_check(self, identity: str) -> None:
         """Queue the removal of a check's file and its TTL state."""
@@ -301,7 +296,7 @@ class Persistence:
         if not self._data_dir:
             return
         path = f"{self._data_dir}/{STATUSES_FILE}"
-        data = gojson.dump({"Written": now_ns, "Boot": self._boot_id, "Statuses": statuses})
+        data = _encode({"Written": now_ns, "Boot": self._boot_id, "Statuses": statuses})
         try:
             await self._worker(lambda: _write_status(self._files, path, data))
         except OSError as error:
@@ -435,7 +430,7 @@ class Persistence:
 
     def _write(self, directory: str, identity: str, body: dict[str, Any], *, sync: bool = True) -> None:
         if self._data_dir:
-            self._queue(self._path(directory, identity), gojson.dump(body), sync=sync)
+            self._queue(self._path(directory, identity), _encode(body), sync=sync)
 
     def _queue_removal(self, directory: str, identity: str) -> None:
         path = self._path(directory, identity)
@@ -447,6 +442,11 @@ class Persistence:
         previous_write = self._pending_writes.get(path)
         first_sequence = self.queued_count if previous_write is None else previous_write.first
         self._pending_writes[path] = _PendingWrite(data, sync, first_sequence, self.queued_count)
+
+
+def _encode(body: dict[str, Any]) -> bytes:
+    """Encode a file's content as Go does, which replaces bytes that are not UTF-8."""
+    return gojson.dump(gojson.render(gojson.Ordered(body)))
 
 
 def _write_files(files: Files, batch: Mapping[str, _PendingWrite]) -> dict[str, OSError]:

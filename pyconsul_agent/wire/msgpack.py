@@ -35,6 +35,7 @@ from pyconsul_agent.structs.slices import HoldsRows
 from pyconsul_agent.wire.field_shapes import preserve_unknown_fields, struct_shape
 from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, dict_source_lines, field_types
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
+from pyconsul_agent.wire.go.gotypes import fit_integer
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
 
@@ -291,6 +292,8 @@ def _decode_any(value: Any) -> Any:
         return [_decode_any(item) for item in value]
     if type(value) is dict:
         return {_decode_any(key): _decode_any(item) for key, item in value.items()}
+    if type(value) is int:  # `build` also gets the content of JSON files
+        return fit_integer(value)
     return value
 
 

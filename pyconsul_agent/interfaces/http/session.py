@@ -23,7 +23,7 @@ from pyconsul_agent.structs.requests import NodeSpecificRequest, SessionRequest,
 from pyconsul_agent.structs.session import ServiceCheck, Session
 from pyconsul_agent.wire.go.gojson import Ordered
 from pyconsul_agent.wire.go.gojson_reader import go_type_name, parse, type_mismatch_error
-from pyconsul_agent.wire.go.gotypes import parse_duration
+from pyconsul_agent.wire.go.gotypes import fit_duration, parse_duration
 
 SESSION_READ = checked_by_servers("session:read")
 SESSION_WRITE = checked_by_servers("session:write")
@@ -177,7 +177,9 @@ def _parse_lock_delay(value: Any, default: Duration) -> Duration:
         delay_ns = int(value)
     else:
         return default
-    return Duration(delay_ns * 1_000_000_000 if delay_ns < LOCK_DELAY_IN_SECONDS_BELOW else delay_ns)
+    if delay_ns < LOCK_DELAY_IN_SECONDS_BELOW:
+        delay_ns *= 1_000_000_000
+    return fit_duration(delay_ns)
 
 
 def _parse_service_checks(value: Any) -> tuple[ServiceCheck, ...] | None:

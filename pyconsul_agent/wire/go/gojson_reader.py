@@ -22,7 +22,7 @@ from pyconsul_agent.structs.catalog import ServiceConnect
 from pyconsul_agent.structs.checks import IGNORED_CHECK_KEYS, CheckType, Expectation
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.wire.go.gotime import parse_time
-from pyconsul_agent.wire.go.gotypes import from_base64, parse_duration, quote
+from pyconsul_agent.wire.go.gotypes import fit_duration, fit_integer, from_base64, parse_duration, quote
 
 T = TypeVar("T")
 
@@ -378,7 +378,18 @@ def _converter(hint: Any, rules: _DecodeRules) -> Convert:
         return partial(_list, _item_converter(arguments[0], rules), _GO_TYPES.get(arguments[0], "struct"))
     if origin is not None and issubclass(origin, Mapping):
         return partial(_decode_map, _item_converter(arguments[1], rules), _GO_TYPES.get(arguments[1], "struct"))
-    return lambda value, path: value
+    return lambda value, path: decode_untyped(value)
+
+
+def decode_untyped(value: Any, depth: int = 0) -> Any:
+    """Return a free-form value, such as a proxy's `Config`, in a form that msgpack can encode. Raises ValueError."""
+    if depth > DEPTH_MAX:
+        raise ValueError("exceeded max depth")
+    if isinstance(value, dict):
+        return {key: decode_untyped(item, depth + 1) for key, item in value.items()}
+    if isinstance(value, list):
+        return [decode_untyped(item, depth + 1) for item in value]
+    return fit_integer(value) if isinstance(value, int) else value
 
 
 def _item_converter(hint: Any, rules: _DecodeRules) -> Convert:
@@ -409,7 +420,7 @@ def _decode_duration(value: Any, path: str) -> Duration:
         return parse_duration(value)
     if isinstance(value, bool) or not isinstance(value, int | float):
         return Duration(0)
-    return Duration(int(value))
+    return fit_duration(int(value))
 
 
 def _decode_check_duration(value: Any, path: str) -> Duration:

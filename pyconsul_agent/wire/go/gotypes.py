@@ -152,6 +152,24 @@ _TRUE_SPELLINGS = {"1", "t", "T", "TRUE", "true", "True"}
 _FALSE_SPELLINGS = {"0", "f", "F", "FALSE", "false", "False"}
 
 
+def fit_duration(nanoseconds: int) -> Duration:
+    """Return the nearest duration that Go can hold. compat: Consul overflows to an unrelated one."""
+    return cast("Duration", min(max(nanoseconds, -(1 << 63)), (1 << 63) - 1))
+
+
+def fit_integer(value: int) -> int | float:
+    """Return an untyped integer, as a float if it exceeds msgpack's 64 bits. Go reads them all as floats.
+
+    Raises ValueError if it exceeds a float too.
+    """
+    if -(1 << 63) <= value < 1 << 64:
+        return value
+    try:
+        return float(value)
+    except OverflowError:
+        raise ValueError("a number is out of range") from None
+
+
 def parse_int(text: str) -> int:
     """Parse like strconv.Atoi. Raises ValueError with Go's message."""
     if not _INTEGER_PATTERN.fullmatch(text):

@@ -21,6 +21,7 @@ from pyconsul_agent.record import Record, fields, is_record, replace
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
+from pyconsul_agent.wire.go.gojson_reader import decode_untyped
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
@@ -419,7 +420,10 @@ def _blocks_as_objects(value: Any, depth: int) -> Any:
         raise _Problems("exceeded max depth")
     unwrapped_value = unwrap_single(value)
     if unwrapped_value is value or not isinstance(unwrapped_value, dict):
-        return unwrapped_value
+        try:
+            return decode_untyped(unwrapped_value, depth)
+        except ValueError as error:
+            raise _Problems(str(error)) from None
     return {key: _blocks_as_objects(item, depth + 1) for key, item in unwrapped_value.items()}
 
 
