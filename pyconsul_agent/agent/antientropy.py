@@ -19,7 +19,9 @@ from itertools import groupby
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.local import CheckEntry, LocalState, ServiceEntry, SyncRequest
 from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.env.defects import log_defect
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.supervisor import is_cancelling
 from pyconsul_agent.env.tasks import run_all
 from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import (
@@ -351,14 +353,14 @@ class AntiEntropy:
         checks: its error is raised at the end.
         """
         failures: list[tuple[SyncRequest, RPCError]] = []
-        over_quota_writes: list[tuple[SyncRequest, RPCError]] = []
+        skipped_writes: list[tuple[SyncRequest, RPCError]] = []  # these say nothing about the servers' reachability
 
         async def attempt(write: SyncRequest) -> None:
             try:
                 await self._write_one(write, is_full)
             except QuotaExceeded as error:  # health updates of the registered services must still be sent
                 self._record_outcome(write, error)
-                over_quota_writes.append((write, error))
+                skipped_writes.append((write, error))
             except RPCError as error:
                 if type(error) is RPCError:
                     self._record_outcome(write, error)
@@ -368,6 +370,13 @@ class AntiEntropy:
                 if write.node or not may_be_entry_specific:  # the remaining writes would fail too
                     raise
                 failures.append((write, error))
+            except Exception as error:  # last-resort handler for one service or check
+                if write.node or isinstance(error, ConsulError) or is_cancelling():
+                    raise
+                log_defect(self._log, "cannot sync a service or check", error, write=_describe_write(write))
+                refusal = RPCError("this agent cannot send it because of an internal error; see its log")
+                self._record_outcome(write, refusal)
+                skipped_writes.append((write, refusal))
 
         for _, kind in groupby(self._state.plan(), lambda write: (write.node, bool(write.services))):
             writes = list(kind)
@@ -377,8 +386,8 @@ class AntiEntropy:
                 # A whole batch failed, so the servers are probably unreachable.
                 if len(failures) - prior_failure_count == CONCURRENT_WRITES_MAX:
                     break
-        if over_quota_writes or failures:
-            write, error = (over_quota_writes or failures)[0]
+        if skipped_writes or failures:
+            write, error = (skipped_writes or failures)[0]
             self._log.warn("Registration failed", write=_describe_write(write), error=str(error))
             raise error
 
