@@ -56,6 +56,9 @@ def log_loop_error(log: Log, context: Mapping[str, Any]) -> None:
     error = context.get("exception")
     if error is None:
         log.error("error in the event loop", source=source)
+    elif isinstance(error, OSError) and "future" in context and not isinstance(context["future"], asyncio.Task):
+        # For example, a check ends during its TLS handshake, and the loop then fails a future that nothing awaits.
+        log.debug("an abandoned connection has failed", error=summarize(error))
     else:
         log_failure(log, "error in the event loop", error, source=source)
 
