@@ -55,7 +55,7 @@ class Office:
     async def start(self, receiver):
         site = self.site
         heartbeat = {"url": f"http://{RECEIVER_IP}/ping", "interval": f"{HEARTBEAT_INTERVAL_S}s"}
-        settings = {**SETTINGS, "disable_coordinates": True, "heartbeat": heartbeat}
+        settings = {"disable_coordinates": True, **SETTINGS, "heartbeat": heartbeat}
         *self.servers, self.n4 = await site.whole(**settings, notifications=[{"url": URL, **receiver}])
         self.n5 = await site.join(await site.token("client"))
         self.machines = [*self.servers, self.n4, self.n5]

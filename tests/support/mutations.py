@@ -228,7 +228,7 @@ MUTANTS = (
     Mutant("plain_write_frees_a_lock", "state/kv.py", "session=old.session, ", "", "writes"),
     # --- the driver and the disk --------------------------------------------------------------------------------
     Mutant("acknowledged_before_the_commit_returned", "runtime/raft/driver.py", "            done = await self._disk.store(", "            self._send(ready.after_sync)\n            done = await self._disk.store(", "driver"),
-    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "        except Exception as error:\n            self.stop_with_error(error)\n", "        except Exception as error:\n            if self._unstored_count:\n                return await self._storage_loop()\n            self.stop_with_error(error)\n", "driver"),
+    Mutant("failed_fsync_survived", "runtime/raft/driver.py", "self._tasks.start_vital(task_function, name, self.stop_with_error)", "self._tasks.keep_running(task_function, name)", "driver"),
     Mutant("writers_stay_two_groups", "raft/core.py", "if not s.applying_index < s.log.stable < s.log.last:", "if True:", "driver"),
     Mutant("log_without_fsync", "runtime/raft/log_file.py", "synchronous = FULL", "synchronous = OFF", "driver"),
     Mutant("cancelled_commit_left_running", "runtime/raft/storage.py", "await self._blocking(lambda: None)", "pass", "storage"),
@@ -406,10 +406,10 @@ MUTANTS = (
     Mutant("peer_adds_a_root_to_another_domain", "xds/peers.py", "set.intersection(", "set.union(", "gateways"),
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),
     # --- locks in partitions and planned restarts ---------------------------------------------------------------
-    Mutant("cut_off_client_keeps_waiting", "runtime/rpc/leader_contact.py", "limit.reschedule(loop.time())", "pass", "partitions"),
+    Mutant("cut_off_client_keeps_waiting", "runtime/rpc/leader_contact.py", "limit.reschedule(asyncio.get_running_loop().time())", "pass", "partitions"),
     Mutant("cut_off_leader_keeps_waiting", "server/blocking.py", "self._store.watchers.wake_all()", "pass", "partitions"),
     Mutant("cut_off_follower_keeps_waiting", "server/consistency.py", "if address != target]", 'if address not in ("", target)]', "partitions"),
-    Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "self._http.fail_consistent_reads()", "pass", "planned restarts"),
+    Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "if not has_leader:\n            self._http", "if False:\n            self._http", "planned restarts"),
     Mutant("follower_trusts_raft_alone", "server/node.py", "leader_contact=self._leader_contact,", "", "partitions"),
     Mutant("abandoned_write_is_started", "env/senders.py", "sender.was_held = True", "pass", "abandoned writes"),
     Mutant("replaying_server_trusts_its_tables", "server/acl/startup.py", "return not self._leader_has_acls_off()", "return False", "current tokens"),

@@ -12,6 +12,7 @@ import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.rules import Rule, Rules
+from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.record import replace
@@ -42,6 +43,9 @@ NOW_NS = 1_800_000_000 * 10**9
 
 
 class Lines(list):
+    def __init__(self):
+        self.defects = DefectRecord(lambda: 0)
+
     def warn(self, message, **pairs):
         self.append(message)
 

@@ -65,7 +65,7 @@ def test_heartbeat_resumes_when_identical_receivers_accept_their_messages():
         (FindingTracker, "evaluate"),
     ],
 )
-def test_dead_task_is_a_finding_and_pauses_the_heartbeat(owner, method):
+def test_failing_task_is_a_finding_and_pauses_the_heartbeat_until_it_works(owner, method):
     async def scenario(office):
         with patch.object(owner, method, side_effect=RuntimeError("a bug")):
             await office.register(office.n1, "db", "warning")
@@ -73,6 +73,9 @@ def test_dead_task_is_a_finding_and_pauses_the_heartbeat(owner, method):
         findings = (await office.ok(office.n1, "GET /v1/status/diagnosis"))["Findings"]
         assert [finding["Kind"] for finding in findings] == ["monitoring-stopped"]
         office.site.cluster.bug_log_lines.clear()
+        await asyncio.sleep(20)
+        assert await is_beating(office)
+        assert (await office.ok(office.n1, "GET /v1/status/diagnosis"))["Findings"] == []
 
     on_one_server(scenario, QUICK)
 
