@@ -21,6 +21,7 @@ class RaftConfig(GoStruct):
     leader_lease_timeout_s: float = 0.5
     """A leader steps down if no quorum has responded for this long."""
     commit_timeout_s: float = 0.05
+    """The shortest time between two requests to a follower that carry only the commit index."""
     read_lease_s: float = 0.15
     """How long default reads can skip the heartbeat round after sending heartbeats that a quorum accepted (P3)."""
     trailing_logs: int = 10240

@@ -37,6 +37,8 @@ HEARTBEAT_S_MIN = 0.03
 LEASE_MARGIN_S = 0.025
 """The part of the read lease that is left for jitter when heartbeats are sent faster."""
 READS_RECENT_S = 10.0
+COMMIT_NOTICE_S = 0.002
+"""How long a new commit index waits for an entry to travel with. The writer gets its response in that time."""
 BACKOFF_BASE_S = 0.01
 BACKOFF_FAILURES_MAX = 12
 
@@ -236,7 +238,7 @@ def _commit_is_due(s: State, peer: Peer, now: float) -> bool:
         peer.commit_at = None
         return False
     if peer.commit_at is None:
-        peer.commit_at = now + s.random_timeout(s.config.commit_timeout_s)
+        peer.commit_at = max(now + COMMIT_NOTICE_S, peer.notified_at + s.config.commit_timeout_s)
     return now >= peer.commit_at
 
 
@@ -253,6 +255,8 @@ def _send_entries(s: State, peer: Peer, now: float) -> bool:
         high = min(s.released, previous + config.append_entries_max)
         entries = log.entries(peer.next, high, config.append_bytes_max)
         assert entries, f"stored entry {peer.next} is missing"
+    else:
+        peer.notified_at = now
     digest = None if peer.pipelining else identity.stored_digest(s, previous)
     sequence = s.request(peer.server, messages.append(s, previous, previous_term, entries, digest))
     inflight = InflightRequest(previous, previous + len(entries), s.committed, now, log.bytes_of(entries))

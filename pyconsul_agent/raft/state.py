@@ -126,6 +126,8 @@ class Peer(MutableRecord):
     """
     commit_at: float | None = None
     """When to send the commit index without entries; None if that is not scheduled."""
+    notified_at: float = float("-inf")
+    """When the commit index was last sent without entries."""
     round_trip_s: float = float("inf")
     """How long the last heartbeat took. It is infinite if that one failed."""
     leased_at: float = float("-inf")

@@ -369,6 +369,9 @@ def test_spare_voter_gets_delayed_batches_under_load():
         write(node, 5)
         assert accept(node, "n2", "n3") == {"n3": 5}
     assert node.raft.commit_index == node.raft.last_index
+    node.now = node.raft.deadline  # n3 learns of the commit
+    node.pump()
+    assert not any(accept(node, "n2", "n3").values())
     assert node.raft.deadline == started_at + CONFIG.spare_pause_s
     node.now = node.raft.deadline
     node.pump()

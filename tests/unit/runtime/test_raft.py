@@ -16,6 +16,7 @@ from pyconsul_agent.errors import (
     RPCError,
     StorageError,
 )
+from pyconsul_agent.raft import replication
 from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
@@ -104,7 +105,9 @@ def test_staggered_writers_are_batched_and_acked_when_durable():
     simulate(scenario, count=1)
 
 
-def test_follower_stores_entries_before_applying_commit():
+def test_follower_stores_entries_before_applying_commit(monkeypatch):
+    monkeypatch.setattr(replication, "COMMIT_NOTICE_S", 0.05)  # as at a Consul leader
+
     async def scenario(cluster):
         leader = await cluster.boot()
         await cluster.level()
