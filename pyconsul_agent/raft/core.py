@@ -381,7 +381,7 @@ class Raft:
         membership.step(s, now)
         if not s.log_id and (proposal := identity.propose_missing_id(s)):
             replication.append(s, EntryType.NOOP, proposal)
-        replication.release_entries(s)
+        replication.release_entries(s, now)
         handover.step(s, now)
         transfer.step(s, now)
         replication.flush(s, now)

@@ -39,6 +39,8 @@ LEASE_MARGIN_S = 0.025
 READS_RECENT_S = 10.0
 COMMIT_NOTICE_S = 0.002
 """How long a new commit index waits for an entry to travel with. The writer gets its response in that time."""
+GROUP_S = 0.005
+"""How long entries or proofs of leadership wait to share a request, if the network's round trip is longer than this."""
 BACKOFF_BASE_S = 0.01
 BACKOFF_FAILURES_MAX = 12
 
@@ -126,28 +128,43 @@ def advance_commit(s: State) -> bool:
 
 
 # -- sending ----------------------------------------------------------------------------------------------------
-def release_entries(s: State) -> None:
+def release_entries(s: State, now: float) -> None:
     """Release new entries for sending, unless many earlier ones are in flight and can commit without them.
 
     This is group commit: a disk sync and a message cost far more than an entry. Held entries are released when the
-    earlier ones commit, or when they fill a request.
+    earlier ones commit, when they fill a request, or at `_release_at`.
     """
-    is_busy = s.released - s.commit_index >= s.config.group_after
+    if s.released == s.log.last:
+        return
+    is_busy = s.released - s.commit_index >= s.config.group_after and now < _release_at(s)
     can_commit = s.released >= max(s.term_start, s.latest_index) and not s.unproven and not s.restoring
     if not (is_busy and can_commit and s.log.last - s.released < s.config.append_entries_max):
         s.released = s.log.last
+        s.released_at = now
+
+
+def _release_at(s: State) -> float:
+    """Return when held entries stop waiting for the earlier ones.
+
+    If the quorum is near, they wait only for disks and processors, which smaller batches would slow down further.
+    """
+    near_count = 0
+    voters = s.current_voters()
+    for server in voters:
+        if server.id == s.me.id or s.peers[server.id].distance_s <= GROUP_S:
+            near_count += 1
+    return math.inf if near_count >= quorum_size(len(voters)) else s.released_at + GROUP_S
 
 
 def flush(s: State, now: float) -> None:
     """Send each peer the heartbeats and entries that are due."""
-    verify_sequence = s.pending_verifications[-1][1] if s.pending_verifications else -1
     _choose_batched_voters(s, now)
     for peer in list(s.peers.values()):
         if peer.leaving_index and (_knows_removal(peer) or now >= peer.leaving_until):
             _remove_peer(s, peer)
             continue
         if not peer.leaving_index:
-            _flush_heartbeat(s, peer, -1 if peer.idle_until else verify_sequence, now)
+            _flush_heartbeat(s, peer, now)
         if not peer.idle_until:
             _flush_entries(s, peer, now)
 
@@ -181,10 +198,9 @@ def _knows_removal(peer: Peer) -> bool:
     return peer.match >= peer.leaving_index and peer.commit_sent >= peer.leaving_index
 
 
-def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> None:
+def _flush_heartbeat(s: State, peer: Peer, now: float) -> None:
     is_due = now >= peer.heartbeat_at and len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX
-    # To confirm leadership, send an extra heartbeat now, unless one was already sent after the `verify` call.
-    needs_verification = peer.acknowledged <= verify_sequence and not peer.heartbeats and peer.heartbeat_failures == 0
+    needs_verification = bool(s.pending_verifications) and now >= _verification_at(s, peer)
     if not (is_due or needs_verification):
         return
     sequence = s.request(peer.server, messages.heartbeat(s, identity.claim_for(s, peer, now)), heartbeat=True)
@@ -192,6 +208,21 @@ def _flush_heartbeat(s: State, peer: Peer, verify_sequence: int, now: float) -> 
     if needs_verification:
         peer.served_at = now
     peer.heartbeat_at = _next_heartbeat_round(s, now)
+
+
+def _verification_at(s: State, peer: Peer) -> float:
+    """Return when to send an extra heartbeat for the newest `verify` call, which only a later request can confirm."""
+    _, verify_sequence = s.pending_verifications[-1]
+    if peer.acknowledged > verify_sequence or peer.heartbeat_failures or peer.idle_until:
+        return math.inf
+    if not peer.heartbeats:
+        return -math.inf
+    newest_sequence = max(peer.heartbeats)
+    is_full = len(peer.heartbeats) >= HEARTBEATS_IN_FLIGHT_MAX
+    if newest_sequence > verify_sequence or is_full or peer.distance_s <= GROUP_S:
+        return math.inf
+    # Spread the heartbeats over the round trip. Sent in a burst, they would leave no room for the rest of it.
+    return peer.heartbeats[newest_sequence] + max(GROUP_S, peer.distance_s / HEARTBEATS_IN_FLIGHT_MAX)
 
 
 def heartbeat_interval_s(s: State) -> float:
@@ -325,7 +356,7 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
     sent_at = peer.heartbeats.pop(sequence)
     if reply is None:
         peer.heartbeat_failures += 1
-        peer.round_trip_s = math.inf
+        _record_round_trip(peer, math.inf)
         peer.heartbeat_at = max(peer.heartbeat_at, now + backoff(s, peer.heartbeat_failures))
         return
     if isinstance(reply, AppendEntriesResponse) and reply.term > s.term:
@@ -334,13 +365,19 @@ def _on_heartbeat_response(s: State, peer: Peer, sequence: int, reply: RaftRespo
     record_contact(peer, now)
     if isinstance(reply, AppendEntriesResponse) and reply.success:
         lease.record_ack(peer, sequence, sent_at)
-        peer.round_trip_s = now - sent_at
+        _record_round_trip(peer, now - sent_at)
         peer.log_state = reply.log_state
         peer.cannot_connect = reply.cannot_connect
         peer.last_log = reply.last_log
         s.leader_health.has_complaints |= reply.cannot_connect
         if reply.log_state != LogState.COMPLETE and not peer.appends:
             peer.commit_known = peer.commit_sent = 0  # resend the commit index to find out which entries it lacks
+
+
+def _record_round_trip(peer: Peer, round_trip_s: float) -> None:
+    peer.round_trip_s = round_trip_s
+    peer.recent_round_trips_s.append(round_trip_s)
+    peer.distance_s = min(peer.recent_round_trips_s)
 
 
 def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | str | None, now: float) -> None:
@@ -493,12 +530,14 @@ def backoff(s: State, failures: int) -> float:
 
 def deadline(s: State) -> float:
     """Return the next time at which `flush` has work to do."""
-    due_at = float("inf")
+    due_at = _release_at(s) if s.released < s.log.last else math.inf
     for peer in s.peers.values():
         if peer.leaving_index:
             due_at = min(due_at, peer.leaving_until)
         elif len(peer.heartbeats) < HEARTBEATS_IN_FLIGHT_MAX:
             due_at = min(due_at, peer.heartbeat_at)
+            if s.pending_verifications and peer.heartbeats:
+                due_at = min(due_at, _verification_at(s, peer))
         if peer.snapshot_sequence or peer.is_rival:
             continue
         if peer.idle_until:

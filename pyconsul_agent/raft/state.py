@@ -39,6 +39,7 @@ from pyconsul_agent.structs.raft import (
 CHANGES_QUEUED_MAX = 64
 PENDING_VERIFIES_MAX = 65536
 HEARTBEATS_IN_FLIGHT_MAX = 8
+ROUND_TRIPS_KEPT = 16
 
 
 class InflightRequest(MutableRecord):
@@ -130,6 +131,9 @@ class Peer(MutableRecord):
     """When the commit index was last sent without entries."""
     round_trip_s: float = float("inf")
     """How long the last heartbeat took. It is infinite if that one failed."""
+    recent_round_trips_s: deque[float] = field(default_factory=lambda: deque(maxlen=ROUND_TRIPS_KEPT))
+    distance_s: float = 0.0
+    """The shortest recent round trip. It shows the network's delay, because load slows down only some heartbeats."""
     leased_at: float = float("-inf")
     """The send time of the newest request that the peer accepted as our follower.
 
@@ -413,6 +417,8 @@ class State(MutableRecord):
 
     On the leader, `released <= log.last`. Later entries form the next batch.
     """
+    released_at: float = float("-inf")
+    """When `released` last advanced."""
     peers: dict[str, Peer] = field(default_factory=dict)
     """The replication state of each peer, by ID.
 
