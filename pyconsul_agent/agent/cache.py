@@ -67,6 +67,8 @@ PREFETCH_RETRY_S = (0.1, 60.0)
 """The initial and maximum delay between prefetch attempts."""
 SNAPSHOT_TIMEOUT_S = 10.0
 """How long a subscription may take to deliver its snapshot before the cache falls back to an RPC."""
+TIMER_MARGIN_S = 0.01
+"""The event loop rounds its timers, and one that fired early would subscribe once more."""
 STREAM_IDLE_S = 1200.0
 """How long an entry that is backed by a subscription may go unused before it is evicted."""
 STREAM_RETRY_S = 120.0
@@ -428,28 +430,32 @@ class Cache:
     async def _consume_subscription(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
-        Raises TimeoutError if no snapshot arrives or the stream is idle for too long.
+        Raises TimeoutError if no snapshot arrives or the entry may have been unused for too long.
         """
         entry = slot.entry
-        loop = asyncio.get_running_loop()
         has_updates = False
         async with (
             timeout(SNAPSHOT_TIMEOUT_S) as limit,
             aclosing(subscriber.subscribe(view.subscribe_request)) as messages,
         ):
             if view.complete:
-                limit.reschedule(loop.time() + STREAM_IDLE_S)
+                limit.reschedule(self._unused_at(entry))
             async for message in messages:
                 if not view.apply(EVENT.decode(message)):
                     continue
                 has_updates = True
-                limit.reschedule(loop.time() + STREAM_IDLE_S)
+                limit.reschedule(self._unused_at(entry))
                 self._remove_slots(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
                 slot.retry_now.clear()
                 slot.fetches.notify()
                 if entry.gone:
                     break
         return has_updates
+
+    def _unused_at(self, entry: CacheEntry) -> float:
+        """Return the loop time at which an entry's subscription ends, unless it is used. A change is no use."""
+        remaining_s = entry.used_at + STREAM_IDLE_S - self._clock.monotonic()
+        return asyncio.get_running_loop().time() + remaining_s + TIMER_MARGIN_S
 
     def _may_stream(self, entry: CacheEntry, request: ServiceSpecificRequest) -> bool:
         if entry.gone or self._closed or self._clock.monotonic() < self._stream_retry_at:

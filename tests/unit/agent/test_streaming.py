@@ -270,6 +270,22 @@ async def test_idle_subscription_is_closed(agent):
     assert len(agent.cache) == 0
 
 
+@with_agent
+async def test_use_keeps_a_subscription_but_changes_do_not(agent):
+    agent.write(register("web"))
+    await agent.get()
+    for number in range(2, 12):
+        assert agent.streaming._server.calls == 1
+        agent.write(register("web", number))
+        if number <= 8:
+            *_, was_hit = await agent.get()
+            assert was_hit
+        await asyncio.sleep(STREAM_IDLE_S / 4)
+    await asyncio.sleep(1)
+    assert agent.streaming._server.calls == 0
+    assert len(agent.cache) == 0
+
+
 # --- the view ---------------------------------------------------------------------------------------------------
 
 
