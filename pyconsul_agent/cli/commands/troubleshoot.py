@@ -25,6 +25,7 @@ from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.capabilities import (
     announced_release,
     is_pyconsul,
+    parse_version,
     presented_version,
 )
 from pyconsul_agent.cli import unit_order
@@ -466,10 +467,15 @@ def print_outcome(context: Context, outcome: Outcome) -> int:
     return int(outcome.is_broken)
 
 
+def _version_order(text: str) -> tuple[str, tuple[int, ...], str]:
+    program, _, version = text.rpartition(" ")
+    return program, parse_version(version) or (), version
+
+
 def _group_by_value(values: Mapping[str, str]) -> list[str]:
-    """Return a line for each distinct value, with the names of the agents that have it."""
+    """Return a line for each distinct version, oldest first, with the names of the agents that have it."""
     lines = []
-    for value in sorted(set(values.values())):
+    for value in sorted(set(values.values()), key=_version_order):
         names = sorted(name for name in values if values[name] == value)
         lines.append(f"{value}: {', '.join(names)}")
     return lines

@@ -462,6 +462,15 @@ def test_maintenance_excuses_only_the_absence_of_its_server_in_status(command, k
     assert away["Summary"] in out + err
 
 
+def test_releases_are_sorted_by_number():
+    members = [
+        {"Name": name, "Status": 1, "Tags": {"build": "1.22.0:", "pyconsul": release}}
+        for name, release in (("a", "0.10.0"), ("b", "0.9.0"), ("c", "0.10.0"))
+    ]
+    _, out, _, _ = run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))
+    assert "pyconsul 0.9.0: b\npyconsul 0.10.0: a, c\n" in out
+
+
 def test_different_presented_versions_are_mentioned_without_failing():
     members = [
         {"Name": name, "Status": 1, "Tags": {"build": f"{version}:", "pyconsul": VERSION}}
