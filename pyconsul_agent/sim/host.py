@@ -10,6 +10,7 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.net_errors import listen_failure
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.sim.disk import SimDisk
+from pyconsul_agent.sim.slow_line import SlowLine
 
 EPHEMERAL_PORTS = (32768, 60999)
 WILDCARD_IPS = ("0.0.0.0", "::", "")  # noqa: S104 - names of "any address", nothing is bound here
@@ -32,6 +33,8 @@ class SimHost:
         self.ips = list(ips)
         self.disk = disk
         self.up = True
+        self.uplink: SlowLine | None = None
+        self.downlink: SlowLine | None = None
         self.wall_offset_s = 0.0
         self.commands: dict[str, Command] = {}
         self.listeners: dict[Address, Any] = {}

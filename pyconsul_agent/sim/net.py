@@ -23,6 +23,7 @@ from pyconsul_agent.sim.host_net import SimNet
 from pyconsul_agent.sim.listener import BACKLOG_MAX, SimListener
 from pyconsul_agent.sim.loop import SimLoop
 from pyconsul_agent.sim.owner import Owner, is_dead
+from pyconsul_agent.sim.slow_line import SEGMENT_BYTES, SlowLine
 from pyconsul_agent.sim.stream import RST, SEGMENT_BYTES_MAX, SimTransport, connect_transports
 
 SYN_RETRY_S = (0.0, 1.0, 3.0, 7.0, 15.0, 31.0)
@@ -134,6 +135,12 @@ class SimNetwork:
         for pair in directions:
             self._links[pair] = replace(self._links.get(pair, self.link), **changes)
 
+    def slow_down(self, host: str | SimHost, *, bytes_per_s: float, queue_s: float) -> None:
+        """Put a machine behind a line that has this rate and queue in each direction."""
+        machine = self.find(host)
+        machine.uplink = SlowLine(bytes_per_s, queue_s)
+        machine.downlink = SlowLine(bytes_per_s, queue_s)
+
     def cut(self, a: str | SimHost, b: str | SimHost, *, one_way: bool = False) -> None:
         """Drop all traffic from `a` to `b`, and also from `b` to `a` unless `one_way` is set."""
         a, b = self.find(a).name, self.find(b).name
@@ -236,11 +243,17 @@ class SimNetwork:
     def options(self, a: SimHost, b: SimHost) -> LinkOptions:
         return self._links.get((a.name, b.name), self.link)
 
-    def latency(self, a: SimHost, b: SimHost) -> float:
-        """Return a random latency, in seconds, for the next packet from `a` to `b`."""
+    def latency(self, a: SimHost, b: SimHost, size: int = 0) -> float:
+        """Return a random latency, in seconds, for the next packet or `size` bytes from `a` to `b`."""
         if a is b:
             return LOOPBACK_LATENCY_S * (1 + self.random.random())
-        link = self.options(a, b)
+        delay_s = self._travel_time_s(self.options(a, b))
+        for line in (a.uplink, b.downlink):
+            if line is not None:
+                delay_s += line.enqueue(size, self.loop.time())
+        return delay_s
+
+    def _travel_time_s(self, link: LinkOptions) -> float:
         if link.spike and self.random.random() < link.spike:
             return self.random.uniform(link.latency_s, link.spike_s_max)
         return min(link.latency_s * self.random.lognormvariate(0, link.latency_sigma), link.latency_s_max)
@@ -248,6 +261,8 @@ class SimNetwork:
     def segment_bytes(self, a: SimHost, b: SimHost) -> int:
         """Return the size of the next TCP segment from `a` to `b`."""
         segment_bytes_max = SEGMENT_BYTES_MAX if a is b else self.options(a, b).segment_bytes_max
+        if a is not b and (a.uplink or b.downlink):
+            return min(segment_bytes_max, SEGMENT_BYTES)
         if segment_bytes_max >= SEGMENT_BYTES_MAX:
             return segment_bytes_max
         return self.random.randint(1, segment_bytes_max)

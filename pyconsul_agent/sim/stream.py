@@ -52,6 +52,11 @@ class Pipe:
         self.abandoned = False
         """Whether the sender's machine lost power, which discards in-flight data and its side of the connection."""
 
+    @property
+    def bytes_in_flight(self) -> int:
+        """The bytes that have not reached the receiver's kernel."""
+        return sum(len(item) for item in self._in_flight if isinstance(item, bytes))
+
     def abandon(self) -> None:
         self.abandoned = True
         self._in_flight.clear()
@@ -63,10 +68,10 @@ class Pipe:
 
     def transit(self, item: bytes | object) -> None:
         network = self._network
-        if isinstance(item, bytes):
-            self.unacknowledged += len(item)
+        size = len(item) if isinstance(item, bytes) else 0
+        self.unacknowledged += size
         self._in_flight.append(item)
-        delay = network.latency(self.sender.host, self.receiver.host)
+        delay = network.latency(self.sender.host, self.receiver.host, size)
         self._last_arrival_at = max(self._last_arrival_at, network.loop.time() + delay)
         network.call_later(self._last_arrival_at - network.loop.time(), self._arrive)
 
@@ -140,6 +145,12 @@ class SimTransport(asyncio.Transport):
         self._is_connection_lost = False
 
     # --- the operating system's side --------------------------------------------------------------------------------
+
+    def get_extra_info(self, name: str, default: Any = None) -> Any:
+        """Also provide `unacknowledged_bytes`, which `env.socket_state` reads from a real socket."""
+        if name == "unacknowledged_bytes":
+            return self.pipe.bytes_in_flight
+        return super().get_extra_info(name, default)
 
     def call_in_process(self, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a callback in the owning process.
