@@ -22,6 +22,7 @@ from pyconsul_agent.runtime.gossip.listeners import NEW_LEADER_EVENT, RESTORED_E
 from pyconsul_agent.runtime.gossip.member import LanMember, MemberConfig, lan_pool
 from pyconsul_agent.runtime.gossip.pool import PoolEvent, Subscription
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.liveness import CLIENT_SILENCE
 from pyconsul_agent.runtime.rpc.pool import CLIENT_IDLE_STREAMS_MAX, CLIENT_IDLE_TIMEOUT_S, RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.retries import watches_leader
 from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
@@ -89,6 +90,7 @@ class ClientNode(LanMember):
             memory=env.memory,
             idle_s=CLIENT_IDLE_TIMEOUT_S,
             idle_streams_max=CLIENT_IDLE_STREAMS_MAX,
+            silence_limits=CLIENT_SILENCE,
         )
         self.set_call_timeout(config.rpc_timeout_s)
         tags = AgentTags(
@@ -120,6 +122,8 @@ class ClientNode(LanMember):
         self._streaming_client = StreamingClient(
             self._dialer, env.clock, log.named("grpc"), lambda: self._router.servers
         )
+        # Subscriptions on a dead connection would look current while they receive nothing.
+        self._pool.on_connection_dead = self._streaming_client.forget
 
     def _make_token_resolver(self, env: Env, own_tokens: OwnTokens) -> ClientTokens | None:
         config = self._config
@@ -314,9 +318,6 @@ class ClientNode(LanMember):
 
     def avoid_servers(self, unreachable_servers: Sequence[ServerAddress]) -> None:
         """Deprioritize the given servers, which have just failed a probe."""
-        for server in self._router.unreachable:
-            if server in unreachable_servers:  # its subscriptions would look current while they receive nothing
-                self._streaming_client.forget(server)
         self._router.avoid(unreachable_servers)
 
     async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:

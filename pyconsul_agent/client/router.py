@@ -88,6 +88,7 @@ class Router:
         self.leader_contact = LeaderContact(lambda: self._list.servers, self._ask_leader, search_s, log)
         self._tasks = TaskOwner(log)
         self._timed_out_at = -math.inf
+        self._probed_at = -math.inf
         pool.on_server_stopped = self._try_last
         self.lacks_leader = False
         """Whether a call has timed out waiting for a leader, and no reply has reported one since."""
@@ -112,11 +113,12 @@ class Router:
 
         Gossip can report a server as alive while its server port drops every packet. Calls then hang without failing,
         so nothing would rotate the list. A single missed probe may be a pause, and only diverts new calls. After the
-        second in a row, pending calls to that server fail.
+        second in a row, pending calls to that server fail and its subscriptions move, unless its connection is busy.
         """
         for server in self._list.unreachable:
             if server in unreachable_servers:
-                self._pool.abort_if_silent(endpoint(server.host, server.port))
+                self._pool.probe_failed(server, since=self._probed_at)
+        self._probed_at = self._clock.monotonic()
         self._list.avoid(unreachable_servers)
         for server in unreachable_servers:
             self._leader_hint.drop(server)
@@ -146,7 +148,8 @@ class Router:
         return server
 
     async def _ask_leader(self, server: ServerAddress) -> str:
-        return await self._pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter=server.datacenter))
+        with self._pool.expecting_reply(server):
+            return await self._pool.call(server, STATUS_LEADER, DCSpecificRequest(datacenter=server.datacenter))
 
     def start(self) -> None:
         """Start the background tasks that rebalance servers and track the leader."""

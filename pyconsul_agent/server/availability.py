@@ -7,15 +7,12 @@ from collections.abc import Callable
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.ticks import next_tick
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.lock_deadlines import CONTACT_SEARCH_S_MIN, LockDeadlines
+from pyconsul_agent.lock_deadlines import LockDeadlines
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
-from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.server.core import Core
-from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty
+from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
 STALL_THRESHOLD_S = 5.0
@@ -78,7 +75,8 @@ def make_leader_contact(core: Core) -> LeaderContact[str]:
         leader = core.directory.server_at(address)
         if leader is None:
             return ""
-        return await core.pool.call(leader, STATUS_LEADER, DCSpecificRequest(datacenter=config.datacenter))
+        with core.pool.expecting_reply(leader):
+            return await core.pool.call(leader, STATUS_LEADER, DCSpecificRequest(datacenter=config.datacenter))
 
     search_s = LockDeadlines(config.hold_timeout_s, config.raft_multiplier).follower_search_s
     return LeaderContact(lambda: [raft.leader_address], ask_leader, search_s, core.log)
@@ -90,8 +88,6 @@ class LeaderPortWatch:
     def __init__(self, core: Core, contact: LeaderContact[str]) -> None:
         self._core = core
         self._contact = contact
-        self._silent_since: float | None = None
-        """When the first of the consecutive pings was sent that the forwarding connection left unanswered."""
 
     async def run(self) -> None:
         """Ping the leader until cancelled."""
@@ -109,14 +105,12 @@ class LeaderPortWatch:
                 if reported_id:
                     unreachable_count += 1
                 watched_id = leader_id
-                self._silent_since = None
                 reached_at = now()
                 reported_id = ""
             if leader is None:
                 reached_at = now()
                 reported_id = ""
             elif await self._is_reachable(leader):
-                self._contact.confirm()
                 reached_at = now()
                 reported_id = ""
                 unreachable_count = 0
@@ -132,31 +126,17 @@ class LeaderPortWatch:
         return directory.server_at(raft.leader_address) if info is not None and info.is_ours else None
 
     async def _is_reachable(self, leader: ServerAddress) -> bool:
-        """Ping the leader on the forwarding connection, then on a new one in case the first is merely congested."""
-        core = self._core
-        now = core.env.clock.monotonic
-        if self._silent_since is None:
-            self._silent_since = now()
-        if await self._ping_leader(core.pool, leader):
-            self._silent_since = None
-            return True
-        new_pool = RPCPool(core.dialer, core.env.clock, core.log.named("pool"))
-        try:
-            is_reachable = await self._ping_leader(new_pool, leader)
-        finally:
-            await new_pool.close()
-        # Only the old connection is dead, as after a firewall lost its state. The queries on it must be sent again,
-        # or they would hang while the contact counts as confirmed.
-        if is_reachable and now() - self._silent_since >= CONTACT_SEARCH_S_MIN:
-            self._silent_since = None
-            core.pool.abort_if_silent(endpoint(leader.host, leader.port))
-        return is_reachable
+        """Ping the leader on the forwarding connection, then on a new one in case the first is congested or dead.
 
-    async def _ping_leader(self, pool: RPCPool, leader: ServerAddress) -> bool:
-        try:
-            async with timeout(PING_TIMEOUT_S):
-                await pool.call(leader, STATUS_PING, Empty())
-        except (ConsulError, TimeoutError) as error:
-            self._core.log.debug("the leader did not respond to a ping", server=leader.name, error=str(error))
-            return False
-        return True
+        A response confirms the contact, unless the forwarding connection is silent. The queries of locks wait on that
+        connection, so they must fail in time if the pool has not replaced it by then.
+        """
+        pool = self._core.pool
+        started_at = self._core.env.clock.monotonic()
+        if await pool.responds(leader, PING_TIMEOUT_S):
+            self._contact.confirm()
+            return True
+        is_reachable = await pool.responds_on_new_connection(leader, PING_TIMEOUT_S)
+        if is_reachable and not pool.is_silent(leader, since=started_at):
+            self._contact.confirm()
+        return is_reachable

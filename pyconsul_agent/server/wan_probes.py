@@ -11,12 +11,10 @@ from functools import partial
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.server.directory import ServerDirectory
-from pyconsul_agent.structs.methods import STATUS_PING, Empty
 
 PING_TIMEOUT_S = 3.0
 """The same as WAN gossip's default `probe_timeout`."""
@@ -30,7 +28,6 @@ class WANProbes:
         self._directory = directory
         self._pool = pool
         self._tasks = TaskOwner(log)
-        self._log = log
 
     def update(self) -> None:
         """Start probing the servers that have failed since the last call."""
@@ -48,7 +45,7 @@ class WANProbes:
         responds = self._directory.failed_server_responds
         failure_count = 0
         while server in self._directory.failed_remote_servers():
-            responds[server] = await self._ping(server)
+            responds[server] = await self._pool.responds(server, PING_TIMEOUT_S)
             if responds[server]:
                 failure_count = 0
             else:
@@ -56,12 +53,3 @@ class WANProbes:
                 self._pool.abort_if_silent(endpoint(server.host, server.port))
             await sleep(backoff_s(failure_count, PAUSE_S_MIN, PAUSE_S_MAX))
         del responds[server]
-
-    async def _ping(self, server: ServerAddress) -> bool:
-        try:
-            async with timeout(PING_TIMEOUT_S):
-                await self._pool.call(server, STATUS_PING, Empty())
-        except (RPCError, TimeoutError) as error:
-            self._log.debug("pinging server failed", server=str(server), error=str(error) or "timeout")
-            return False
-        return True

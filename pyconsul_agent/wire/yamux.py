@@ -34,7 +34,7 @@ from pyconsul_agent.wire.yamux_frames import (
     StreamReset,
     encode_header,
 )
-from pyconsul_agent.wire.yamux_pings import KEEPALIVE_S, Pings
+from pyconsul_agent.wire.yamux_pings import KEEPALIVE_S, UNTRACKED_PING, Pings
 
 WINDOW_BYTES = 256 * 1024
 WINDOW_MAX = 2**32 - 1
@@ -232,6 +232,11 @@ class Session:
         if not stream.must_syn:
             self._queue_control_frame(encode_header(FrameType.WINDOW_UPDATE, RST, number, 0))
 
+    def ping(self) -> None:
+        """Make the peer send something. The ping overtakes queued data, and does not affect the keep-alive."""
+        if self._end_reason is None:
+            self._queue_control_frame(UNTRACKED_PING)
+
     def go_away(self, now: float) -> None:
         """Ask the peer not to open new streams. Those that are already on their way are still accepted."""
         if not self._sent_go_away and self._end_reason is None:
@@ -341,6 +346,10 @@ class Session:
             if deadlines:
                 deadline = min(deadline, next(iter(deadlines.values())))
         return deadline
+
+    def note_activity(self, active_at: float) -> None:
+        """Record when the connection last carried data. A keep-alive ping may be waiting behind that data."""
+        self._pings.postpone_timeout(active_at)
 
     def tick(self, now: float) -> None:
         """Act on deadlines that have passed."""

@@ -10,6 +10,8 @@ KEEPALIVE_S = 30.0
 PING_TIMEOUT_S = 10.0
 PING_RESPONSES_MAX = 16
 """The maximum number of queued ping responses. The oldest are dropped first."""
+UNTRACKED_PING = encode_header(FrameType.PING, SYN, 0, 0xFFFFFFFF)
+"""A ping that has no deadline. The IDs of the others count up from 0."""
 
 
 class Pings:
@@ -29,6 +31,11 @@ class Pings:
         self.due = now + PING_TIMEOUT_S
         self._ping_id = (self._ping_id + 1) & 0xFFFFFFFF
         return encode_header(FrameType.PING, SYN, 0, self.outstanding)
+
+    def postpone_timeout(self, active_at: float) -> None:
+        """Count an outstanding ping's timeout from `active_at`, if that is later."""
+        if self.outstanding is not None:
+            self.due = max(self.due, active_at + PING_TIMEOUT_S)
 
     def received(self, flags: int, value: int, now: float) -> None:
         """Handle a ping or a ping response from the peer."""

@@ -17,6 +17,7 @@ SUITES = {
     "pre-vote": ("raft/test_pre_vote",),
     "failover": ("raft/test_failover", "server/test_departure", "../sim/raft/test_elections"),
     "planned work": ("../sim/cluster/test_planned_work",),
+    "liveness": ("runtime/test_liveness",),
     "partitions": ("../../conformance/differences/test_partitions",),
     "abandoned writes": ("../sim/cluster/test_abandoned_writes",),
     "current tokens": ("../sim/acl/test_current_tokens",),
@@ -407,6 +408,9 @@ MUTANTS = (
     Mutant("every_peer_may_call_every_service", "server/endpoints/peering.py", " if row.text(NAME).lower() in peers]", "]", "gateways"),
     # --- locks in partitions and planned restarts ---------------------------------------------------------------
     Mutant("cut_off_client_keeps_waiting", "runtime/rpc/leader_contact.py", "limit.reschedule(asyncio.get_running_loop().time())", "pass", "partitions"),
+    Mutant("silence_alone_aborts_writes", "runtime/rpc/liveness.py", "while not await self._try_new_connection():", "while False:", "liveness"),
+    Mutant("upload_counts_as_silence", "runtime/rpc/liveness.py", "if self._has_upload_progressed():", "if False:", "liveness"),
+    Mutant("frozen_server_counts_as_busy", "runtime/rpc/liveness.py", " < self._position", "", "liveness"),
     Mutant("cut_off_leader_keeps_waiting", "server/blocking.py", "self._store.watchers.wake_all()", "pass", "partitions"),
     Mutant("cut_off_follower_keeps_waiting", "server/consistency.py", "if address != target]", 'if address not in ("", target)]', "partitions"),
     Mutant("restart_holds_waits_past_its_deadline", "app/restart.py", "if not has_leader:\n            self._http", "if False:\n            self._http", "planned restarts"),

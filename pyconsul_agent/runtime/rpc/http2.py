@@ -50,6 +50,9 @@ SEND_TIMEOUT_S = 60.0
 """How long to wait for the peer's flow control window to allow one message."""
 PING_AFTER_IDLE_S = 60.0
 PING_TIMEOUT_S = 20.0
+CLIENT_PING_AFTER_IDLE_S = 30.0
+CLIENT_PING_TIMEOUT_S = 10.0
+"""A client pings sooner, because its subscriptions are stale until it notices. A server only frees resources."""
 PING_DATA = b"consulpy"
 
 
@@ -113,16 +116,17 @@ class HTTP2Connection:
             self._mark_closed()
 
     async def _read(self, is_busy: Callable[[], bool]) -> bytes:
+        is_client = self.h2.config.client_side
         try:
-            async with timeout(PING_AFTER_IDLE_S):
+            async with timeout(CLIENT_PING_AFTER_IDLE_S if is_client else PING_AFTER_IDLE_S):
                 return await self._reader.read(READ_BYTES)
         except TimeoutError:
-            if self.h2.config.client_side and not is_busy():
+            if is_client and not is_busy():
                 return b""
         self.h2.ping(PING_DATA)
         await self.flush()
         try:
-            async with timeout(PING_TIMEOUT_S):
+            async with timeout(CLIENT_PING_TIMEOUT_S if is_client else PING_TIMEOUT_S):
                 return await self._reader.read(READ_BYTES)
         except TimeoutError:
             raise ConnectionLost("keepalive timeout") from None

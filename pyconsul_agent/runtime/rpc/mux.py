@@ -6,12 +6,15 @@ It does not know what the streams carry. Both `served_streams` and `pool` use it
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from typing import SupportsIndex
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.inline import PendingResult
+from pyconsul_agent.env.socket_state import unacknowledged_bytes
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.wire import yamux, yamux_frames
@@ -19,6 +22,7 @@ from pyconsul_agent.wire import yamux, yamux_frames
 READ_BYTES = 128 * 1024
 WRITE_TIMEOUT_S = 10.0
 """A peer that reads nothing for this long is considered gone."""
+WRITE_POLL_S = 1.0
 CLOSE_TIMEOUT_S = 10.0
 BUFFERED_BYTES_MAX = 1024 * 1024
 """An upper bound on the data buffered by a reader whose limit is STREAM_BUFFER_BYTES."""
@@ -185,6 +189,28 @@ class MuxConnection:
         self._dispatching = False
         self._sent_this_iteration = False
         self._batch_started_at = clock.monotonic()
+        self._written_bytes = 0
+        self.received_bytes = 0
+        self.active_at = -math.inf
+        """When bytes last arrived, or an upload was last seen to progress."""
+
+    def delivered_bytes(self) -> int:
+        """Return how many bytes have reached the peer's machine. TLS lowers the result while others are on the way."""
+        transport = self._writer.transport
+        if transport.is_closing():
+            return 0
+        return self._written_bytes - transport.get_write_buffer_size() - unacknowledged_bytes(transport)
+
+    def mark_active(self) -> None:
+        """Record that an upload has progressed."""
+        self.active_at = self._clock.monotonic()
+
+    def ping(self) -> int:
+        """Send a ping, and return the number of bytes that precede it on the connection."""
+        position = self._written_bytes + self.session.framed_bytes
+        self.session.ping()
+        self.wake()
+        return position
 
     def open(self, first_bytes: bytes) -> MuxStream:
         """Open a stream and queue its first bytes, which the next `wake` sends. Requires `session.can_open`."""
@@ -234,6 +260,7 @@ class MuxConnection:
             data = session.take_output(self._clock.monotonic())
             if not data:
                 return
+            self._written_bytes += len(data)
             self._writer.write(data)
             self._dispatch()
 
@@ -307,7 +334,8 @@ class MuxConnection:
 
     def _on_bytes(self, data: bytes) -> None:
         if self.session.ended is None:
-            self._batch_started_at = self._clock.monotonic()
+            self.received_bytes += len(data)
+            self.active_at = self._batch_started_at = self._clock.monotonic()
             self.session.receive(data, self._batch_started_at)
             self._dispatch()
             self.wake()
@@ -318,10 +346,10 @@ class MuxConnection:
         while session.ended is None:
             try:
                 if session.has_output or transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
-                    async with timeout(WRITE_TIMEOUT_S):
-                        await self._writer.drain()
+                    await self._drain()
                 data = session.take_output(self._clock.monotonic())
                 if data:
+                    self._written_bytes += len(data)
                     self._writer.write(data)
                     self._dispatch()
                     continue
@@ -333,6 +361,23 @@ class MuxConnection:
                 return
             await self._wait_for_output()
 
+    async def _drain(self) -> None:
+        """Wait for room in the transport. Raises TimeoutError after `WRITE_TIMEOUT_S` without progress."""
+        stalled_s = 0.0
+        previous_bytes = self._written_bytes
+        while stalled_s < WRITE_TIMEOUT_S:
+            with suppress(TimeoutError):
+                async with timeout(WRITE_POLL_S):
+                    await self._writer.drain()
+                return
+            stalled_s += WRITE_POLL_S
+            delivered_bytes = self.delivered_bytes()
+            if delivered_bytes > previous_bytes:
+                self.mark_active()
+                stalled_s = 0.0
+            previous_bytes = delivered_bytes
+        raise TimeoutError
+
     async def _wait_for_output(self) -> None:
         """Wait until there is output or a deadline has passed."""
         self._wake.clear()
@@ -343,6 +388,7 @@ class MuxConnection:
             async with timeout(None if deadline is None else max(0.0, deadline - self._clock.monotonic())):
                 await self._wake.wait()
         except TimeoutError:
+            self.session.note_activity(self.active_at)
             self.session.tick(self._clock.monotonic())
             self._dispatch()
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from contextlib import AbstractContextManager, nullcontext
+from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
 from pyconsul_agent.env.base import Clock
@@ -18,10 +19,11 @@ from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.env.senders import end_hold, end_short_wait
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import Disconnected, NetError, RPCError, as_rpc_error
+from pyconsul_agent.errors import ConsulError, Disconnected, NetError, RPCError, as_rpc_error
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.liveness import NEW_CONNECTION_TIMEOUT_S, SERVER_SILENCE, Liveness, SilenceLimits
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.runtime.rpc.shared_dials import HEAD_START_S, SharedDials
@@ -39,7 +41,6 @@ SERVER_IDLE_TIMEOUT_S = 120.0
 CLIENT_IDLE_STREAMS_MAX = 32
 SERVER_IDLE_STREAMS_MAX = 64
 REAP_INTERVAL_S = 10.0
-SILENT_AFTER_S = 1.0
 CALL_TIMEOUT_S = 700.0
 """The default call timeout.
 
@@ -80,6 +81,7 @@ class RPCPool:
         idle_s: float = SERVER_IDLE_TIMEOUT_S,
         idle_streams_max: int = SERVER_IDLE_STREAMS_MAX,
         call_timeout_s: float = CALL_TIMEOUT_S,
+        silence_limits: SilenceLimits = SERVER_SILENCE,
         memory: AgentMemory | None = None,
     ) -> None:
         self._dialer = dialer
@@ -91,10 +93,15 @@ class RPCPool:
         self.nonblocking_timeout_s = 0.0
         """If positive, the timeout of a `call` that is not a blocking query."""
         self._sessions: dict[ServerAddress, ServerSession] = {}
+        self._silence_limits = silence_limits
+        self._liveness: dict[ServerSession, Liveness] = {}
+        """Has an entry for each running session."""
         self._tasks = TaskOwner(log)
         self._dials = SharedDials(self._dial, self.open_session, self._tasks)
         self.on_server_stopped: Callable[[ServerAddress], None] = lambda server: None
         """Called when a server has announced its stop and closed its session."""
+        self.on_connection_dead: Callable[[ServerAddress], None] = lambda server: None
+        """Called when the connection to a server is given up. Other connections to it are probably dead too."""
         self._reaping = False
         self._memory = memory or AgentMemory()
         self.decoder = ReplyDecoder(self._memory)
@@ -151,10 +158,11 @@ class RPCPool:
     async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Like `call`, but if the server drops the connection, reconnect once to report the reason (usually TLS).
 
-        Raises RPCError or NetError.
+        A late reply starts a check of the connection. Raises RPCError or NetError.
         """
         try:
-            return await self.call(server, method, request)
+            with self.expecting_reply(server):
+                return await self.call(server, method, request)
         except Disconnected:
             if refusal := await self._dialer.refusal(server.host, server.port, server.datacenter):
                 raise RPCError(refusal) from None
@@ -184,12 +192,6 @@ class RPCPool:
         if session is not None:
             session.connection.end()
 
-    def abort_if_silent(self, address: str) -> None:
-        """Fail the pending calls to `ip:port`, unless that server responds to a ping within `SILENT_AFTER_S`."""
-        for server, session in self._sessions.items():
-            if endpoint(server.host, server.port) == address and session.in_flight and not self._closed:
-                self._tasks.start(self._ping_or_abort(server, session), f"ping {server}")
-
     def forget_other_addresses(self, server: ServerAddress) -> None:
         """Drop the sessions to earlier addresses of `server`."""
         for address in list(self._sessions):
@@ -203,7 +205,66 @@ class RPCPool:
             session.connection.end()
         await self._tasks.close()
         self._sessions.clear()
+        self._liveness.clear()
         self.decoder.clear()
+
+    # --- dead connections, which `liveness` detects ---------------------------------------------------------------
+
+    def expecting_reply(self, server: ServerAddress) -> AbstractContextManager[None]:
+        """Enclose a call that a server responds to at once. If the reply is late, the connection is checked."""
+        session = self._sessions.get(server)
+        if session is None:
+            return nullcontext()
+        return self._liveness[session].expecting_reply()
+
+    def is_silent(self, server: ServerAddress, since: float) -> bool:
+        """Return whether the connection to a server is missing, or has carried nothing since this monotonic time."""
+        session = self._sessions.get(server)
+        return session is None or self._liveness[session].is_silent_since(since)
+
+    def abort_if_silent(self, address: str) -> None:
+        """Fail the pending calls to a suspect server at `ip:port`, if its connection stays silent after a ping."""
+        for server, session in self._sessions.items():
+            if endpoint(server.host, server.port) == address and session.in_flight:
+                self._liveness[session].check_suspect()
+
+    def probe_failed(self, server: ServerAddress, since: float) -> None:
+        """Give up a server whose probes have failed since this monotonic time, unless its connection was only busy."""
+        if self.is_silent(server, since):
+            self.abort_if_silent(endpoint(server.host, server.port))
+            self.on_connection_dead(server)  # subscriptions need not wait for the ping, because a move loses nothing
+
+    async def responds(self, server: ServerAddress, timeout_s: float) -> bool:
+        """Return whether a server responds to `Status.Ping` in time."""
+        try:
+            with self.expecting_reply(server):
+                async with timeout(timeout_s):
+                    await self.call(server, STATUS_PING, Empty())
+        except (ConsulError, TimeoutError) as error:
+            self._log.debug("pinging server failed", server=str(server), error=str(error) or "timeout")
+            return False
+        return True
+
+    async def responds_on_new_connection(self, server: ServerAddress, timeout_s: float) -> bool:
+        """Like `responds`, but on a connection that is opened only for this."""
+        new_pool = RPCPool(self._dialer, self._clock, self._log)
+        try:
+            return await new_pool.responds(server, timeout_s)
+        finally:
+            await new_pool.close()
+
+    async def _try_new_connection(self, server: ServerAddress) -> bool:
+        # A router forgets all connections together, and the calls that leave this one would move to the others.
+        for session in self._sessions.values():
+            self._liveness[session].check()
+        return await self.responds_on_new_connection(server, NEW_CONNECTION_TIMEOUT_S)
+
+    def _abort_dead(self, server: ServerAddress, session: ServerSession, reason: str) -> None:
+        self._log.warn(
+            "aborting calls to an unresponsive server", server=str(server), calls=session.in_flight, reason=reason
+        )
+        session.abort()
+        self.on_connection_dead(server)
 
     # --- sessions -------------------------------------------------------------------------------------------------
 
@@ -228,6 +289,13 @@ class RPCPool:
         connection = MuxConnection(reader, writer, is_client=True, clock=self._clock)
         session = ServerSession(connection, self._clock, self._idle_streams_max, self._memory.large_reads)
         self._sessions[server] = session
+        self._liveness[session] = Liveness(
+            connection,
+            self._tasks,
+            limits=self._silence_limits,
+            try_new_connection=partial(self._try_new_connection, server),
+            on_dead=partial(self._abort_dead, server, session),
+        )
         task = self._tasks.start_task(self._run(server, session), f"session {server}")
         task.add_done_callback(lambda _: session.abort())
         if not self._reaping:
@@ -242,20 +310,10 @@ class RPCPool:
             if session.connection.session.has_received_go_away:
                 self.on_server_stopped(server)
         finally:
+            self._liveness.pop(session, None)
             # A retired session keeps running until its last call ends. A new one may have replaced it by then.
             if self._sessions.get(server) is session:
                 del self._sessions[server]
-
-    async def _ping_or_abort(self, server: ServerAddress, session: ServerSession) -> None:
-        try:
-            async with timeout(SILENT_AFTER_S):
-                await self.call(server, STATUS_PING, Empty())
-        except TimeoutError:
-            self._log.warn("aborting calls to an unresponsive server", server=str(server), calls=session.in_flight)
-            session.abort()
-        # Either the server responded, or the connection broke and has already failed its calls.
-        except RPCError as error:
-            self._log.debug("pinging server failed", server=str(server), error=str(error))
 
     async def _reap(self) -> None:
         while True:

@@ -4,8 +4,10 @@ import asyncio
 
 import pytest
 
+from conformance.differences.partitions import drop_calls
 from conformance.dns.replies import packet
 from pyconsul_agent.env.base import open_stream
+from pyconsul_agent.lock_deadlines import LockDeadlines
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.wire import dns
 from tests.sim.cluster_support import run_example
@@ -104,6 +106,45 @@ def test_wait_at_a_follower_moves_from_a_dead_connection_to_a_new_one():
         run.world.network.stall_connections(follower.host, leader.host, 8300)
         await run.put(leader.name, "lock", "lost")
         assert (await wait).body == b"lost"
+        run.cluster.heal()
+
+    run_example(scenario)
+
+
+@pytest.mark.parametrize("outage_s", [2, 10, 15])
+@pytest.mark.parametrize("role", ["client", "follower"])
+def test_holder_learns_in_time_if_a_router_returns_without_its_connections(role, outage_s):
+    async def scenario(run):
+        await asyncio.sleep(15)
+        name = "client1" if role == "client" else run.follower().name
+        servers = [server.name for server in run.cluster.servers if server.name != name]
+        wait = await start_wait(run, name, "consistent")
+        for server in servers:
+            drop_calls(run.cluster, name, server)
+        async with asyncio.timeout(LockDeadlines().holder_stops_s):
+            await run.put(run.cluster.leader.name, "lock", "lost")
+            await asyncio.sleep(outage_s)
+            run.cluster.heal()
+            for server in servers:
+                run.world.network.stall_connections(name, server, 8300)
+            response = await wait
+        assert response.body == b"lost" or (outage_s > 2 and response.status == 500)
+        run.cluster.heal()
+
+    run_example(scenario, performance={})
+
+
+def test_subscription_moves_within_40_seconds_if_only_its_connection_is_forgotten():
+    async def scenario(run):
+        await asyncio.sleep(15)
+        path = "/v1/health/service/web?stale"
+        index = (await run.ask("client1", "GET", f"{path}&index=1")).headers["x-consul-index"]
+        node = run.nodes["client1"].agent.delegate
+        for server in node.servers_to_call():
+            run.world.network.stall_connections("client1", server.name, 8300)
+            node._pool.forget(server)  # so the probes use a new connection, and notice nothing
+        await run.offer("server1", "web", 80)
+        assert b'"web"' in (await run.ask("client1", "GET", f"{path}&index={index}", timeout_s=41)).body
         run.cluster.heal()
 
     run_example(scenario)

@@ -1,0 +1,148 @@
+"""When a pool gives up its connection to a server, and when it keeps it."""
+
+import asyncio
+from contextlib import suppress
+from unittest.mock import Mock
+
+import pytest
+
+from pyconsul_agent.errors import Disconnected
+from pyconsul_agent.runtime.rpc.dial import ServerDialer
+from pyconsul_agent.runtime.rpc.liveness import CLIENT_SILENCE, SERVER_SILENCE
+from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
+from pyconsul_agent.sim.cluster import Cluster
+from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.sim.world import World
+from pyconsul_agent.structs.methods import STATUS_PING, Empty
+from pyconsul_agent.wire import msgpack
+
+SERVER = ServerAddress("server", "10.0.0.1", 8300)
+ADDRESS = "10.0.0.1:8300"
+CALLER = "10.0.0.2"
+
+
+class Bench:
+    """A pool on one machine, and a server on another."""
+
+    def __init__(self, world, silence_limits):
+        self.network = world.network
+        self.now = world.loop.time
+        self.cluster = Cluster(world)
+        self.server = self.cluster.add(SERVER.name, SERVER.host, server=True, bootstrap=True)
+        env = make_env(world, world.host(CALLER))
+        self.clock = env.clock
+        self.pool = RPCPool(ServerDialer(env.net), env.clock, Mock(), silence_limits=silence_limits)
+        self.dead_servers = []
+        self.pool.on_connection_dead = self.dead_servers.append
+
+    def _start(self, method, **fields):
+        return asyncio.create_task(self.pool.call_raw(SERVER, method, msgpack.encode({"Datacenter": "dc1", **fields})))
+
+    def write(self, value=b"small"):
+        return self._start("KVS.Apply", Op="set", DirEnt={"Key": "key", "Value": value})
+
+    def read(self):
+        return self._start("KVS.Get", Key="key")
+
+    async def probe(self, timeout_s=0.1):
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self.pool.probe(SERVER, STATUS_PING, Empty())
+
+
+def simulate(scenario, silence_limits=CLIENT_SILENCE):
+    async def whole(bench):
+        bench.cluster.start()
+        await bench.cluster.ready()
+        await bench.write()
+        await scenario(bench)
+        await bench.pool.close()
+        await bench.cluster.stop()
+
+    with World(1) as world:
+        world.run(whole(Bench(world, silence_limits)))
+
+
+@pytest.mark.parametrize(("silence_limits", "expected_s"), [(CLIENT_SILENCE, 3.5), (SERVER_SILENCE, 8)])
+def test_forgotten_connection_is_replaced_and_its_write_is_not_repeated(silence_limits, expected_s):
+    async def scenario(bench):
+        bench.network.stall_connections(CALLER, SERVER.host, SERVER.port)
+        started_at = bench.now()
+        write = bench.write(b"lost")
+        await bench.probe()
+        with pytest.raises(Disconnected):
+            await write
+        assert bench.now() - started_at == pytest.approx(expected_s, abs=0.1)
+        assert bench.dead_servers == [SERVER]
+        assert b"small" in await bench.read()
+
+    simulate(scenario, silence_limits)
+
+
+@pytest.mark.parametrize("probe_at_s", [0, 1, 2.01, 2.9])
+@pytest.mark.parametrize(("outage_s", "retransmitted_at_s"), [(3, 5.4), (8, 15.5)])
+def test_write_outlasts_an_outage_and_the_backoff_of_tcp(monkeypatch, probe_at_s, outage_s, retransmitted_at_s):
+    monkeypatch.setattr("pyconsul_agent.sim.stream.RETRANSMIT_S_MAX", 0)  # this test chooses the time
+
+    async def scenario(bench):
+        loop = asyncio.get_running_loop()
+        bench.network.cut(CALLER, SERVER.host)
+        bench.network.stall_connections(CALLER, SERVER.host, SERVER.port)
+        loop.call_later(outage_s, bench.network.uncut, CALLER, SERVER.host)
+        loop.call_later(retransmitted_at_s, bench.network.heal)
+        write = bench.write()
+        await asyncio.sleep(probe_at_s)
+        await bench.probe()
+        await write
+        assert bench.dead_servers == []
+
+    simulate(scenario)
+
+
+def test_write_outlasts_the_pause_of_a_server_that_is_no_suspect():
+    async def scenario(bench):
+        bench.server.process.pause()
+        write = bench.write()
+        await bench.probe()
+        await asyncio.sleep(20)
+        bench.server.process.resume()
+        await write
+        assert bench.dead_servers == []
+
+    simulate(scenario)
+
+
+def test_frozen_suspect_is_left_after_a_second_although_its_kernel_acknowledges_requests():
+    async def scenario(bench):
+        bench.server.process.pause()
+        writes = [bench.write(bytes(50_000))]
+        await asyncio.sleep(0.1)
+        bench.pool.abort_if_silent(ADDRESS)
+        for _ in range(9):
+            await asyncio.sleep(0.1)
+            writes.append(bench.write())
+        assert bench.dead_servers == []
+        await asyncio.sleep(0.15)
+        assert all(isinstance(write.exception(), Disconnected) for write in writes)
+        bench.server.process.resume()
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("bytes_per_s", "size", "count"), [(250_000, 500_000, 12), (12_000, 30_000, 24)])
+@pytest.mark.parametrize("is_upload", [False, True])
+def test_busy_connection_outlasts_late_probes_leader_changes_and_keepalives(is_upload, bytes_per_s, size, count):
+    async def scenario(bench):
+        await bench.write(bytes(size))
+        bench.network.slow_down(CALLER, bytes_per_s=bytes_per_s, queue_s=1)
+        transfers = asyncio.gather(*(bench.write(bytes(size)) if is_upload else bench.read() for _ in range(count)))
+        while not transfers.done():
+            probed_at = bench.clock.monotonic()
+            await asyncio.sleep(3.5)
+            await bench.probe(1.5)
+            bench.pool.probe_failed(SERVER, since=probed_at)
+            bench.pool.abort_if_silent(ADDRESS)
+        await transfers
+        assert bench.dead_servers == []
+
+    simulate(scenario)
