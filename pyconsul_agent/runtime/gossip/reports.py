@@ -30,6 +30,8 @@ REPORT_TYPE = b"\xf0"
 REPORT_BYTES_MAX = 1200
 RESPONSE_TIMEOUT_S = 1.0
 """How long to wait for responses."""
+ATTEMPTS = 3
+"""How often a request is sent within that time, so that a slight loss of packets causes no lapses."""
 ROUND_TRIP_S_MAX = 4.0
 """The longest accepted round trip. A slower response says too little about the sender's clock."""
 REQUEST_OUTCOMES_KEPT = 24
@@ -64,6 +66,8 @@ class Reports:
         self._own_report_expires_at = -math.inf
         self._request_outcomes: dict[str, BoundedCache[float, bool]] = {}
         """Whether each recent request got a response, by member and stamp."""
+        self._first_stamps: BoundedCache[float, float] = BoundedCache(ATTEMPTS * REQUEST_OUTCOMES_KEPT)
+        """The stamp of a request's first attempt, by the stamp of each attempt."""
         self._awaited_members: set[str] = set()
         self._all_reported = asyncio.Event()
         self._probes: dict[asyncio.Event, tuple[str, float]] = {}
@@ -131,12 +135,17 @@ class Reports:
         if not members:
             return
         self._all_reported.clear()
-        question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=sent_at))
-        for member in members:
-            self._send((member.address, member.port), question)
-        with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `received`
-            async with timeout(RESPONSE_TIMEOUT_S):
-                await self._all_reported.wait()
+        for _ in range(ATTEMPTS):
+            stamp = self._clock.monotonic()  # an earlier one would distort the round trip, and so the clock's offset
+            self._first_stamps.put(stamp, sent_at)
+            question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
+            for member in members:
+                if member.name in self._awaited_members:
+                    self._send((member.address, member.port), question)
+            with suppress(TimeoutError):  # unresponsive members have a missing or outdated entry in `received`
+                async with timeout(RESPONSE_TIMEOUT_S / ATTEMPTS):
+                    await self._all_reported.wait()
+                return
 
     async def responds(self, member: Member) -> bool:
         """Return whether one member responds within `RESPONSE_TIMEOUT_S`. It may run at the same time as `ask`."""
@@ -197,8 +206,9 @@ class Reports:
         self.received[report.sender] = ReceivedReport(
             report, (report.wall_ns - self._clock.wall_ns()) / 1e9 + round_trip_s / 2
         )
-        if report.stamp in (outcomes := self._request_outcomes[report.sender]):
-            outcomes[report.stamp] = True
+        first_stamp = self._first_stamps.get(report.stamp, report.stamp)
+        if first_stamp in (outcomes := self._request_outcomes[report.sender]):
+            outcomes[first_stamp] = True
         self._awaited_members.discard(report.sender)
         if not self._awaited_members:
             self._all_reported.set()

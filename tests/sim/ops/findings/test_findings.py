@@ -383,6 +383,20 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
 
 
 @pytest.mark.gate
+def test_slight_packet_loss_is_no_finding():
+    clients = ("c1", "c2")
+
+    async def scenario(site):
+        for name in clients:
+            site.world.network.set_link(site.nodes["s1"].host, site.nodes[name].host, loss=0.02)
+        for _ in range(120):
+            await asyncio.sleep(5)
+            assert not {"packet-loss", "agent-silent"} & {finding["Kind"] for finding in await site.findings("s1")}
+
+    simulate(scenario, names=("s1", "s2", "s3", *clients))
+
+
+@pytest.mark.gate
 def test_packet_loss_is_reported_until_it_ends():
     async def scenario(site):
         network, victim, leader = site.world.network, site.nodes["c1"].host, site.cluster.leader
