@@ -245,12 +245,15 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not data or self._is_closing or not self._open or self._lower_transport is None:
             return
-        written_bytes = self.tls.write(data)
-        if written_bytes < len(data):
-            unwritten_data = memoryview(data)[written_bytes:]
-            while unwritten_data:
-                unwritten_data = unwritten_data[self.tls.write(unwritten_data) :]
-        self._lower_transport.write(self._outgoing_bio.read())
+        # The BIO keeps the largest size that it ever had, for as long as the connection lasts. So it gets only one
+        # record at a time. Otherwise each idle watcher would hold the memory of its largest response.
+        records = []
+        unwritten_data = memoryview(data)
+        while unwritten_data:
+            written_bytes = self.tls.write(unwritten_data[:READ_BYTES])
+            unwritten_data = unwritten_data[written_bytes:]
+            records.append(self._outgoing_bio.read())
+        self._lower_transport.write(b"".join(records))
 
     def write_eof(self) -> None:
         """Half-close the connection. The peer can continue to send."""

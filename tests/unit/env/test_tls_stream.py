@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import ssl
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -81,6 +82,22 @@ async def echo(reader, writer):
         writer.write(data)
         await writer.drain()
     writer.write_eof()
+
+
+@in_memory
+async def test_large_write_never_grows_the_buffer_that_the_connection_keeps(here, there):
+    (_, writer), (reader, _) = await shaken(here, there)
+    bio = writer.transport._outgoing_bio
+    sizes = []
+
+    def read():
+        sizes.append(bio.pending)
+        return bio.read()
+
+    with patch.object(writer.transport, "_outgoing_bio", Mock(read=read)):
+        writer.write(BIG)
+    assert await reader.readexactly(len(BIG)) == BIG
+    assert max(sizes) < 17 * 1024
 
 
 @in_memory
