@@ -137,9 +137,10 @@ def plan(name: str, type_: int, config: DNSConfig) -> Plan:
     """Decide how to answer a question. `name` must be lowercase with a trailing dot."""
     if type_ == DS and config.recursors:  # DS records belong to the parent zone
         return Recurse()
-    if _strip_domain("arpa.", name) is not None:
-        return Reverse(reverse_address(name))
     zone = zone_of(name, config)
+    is_zone_below_arpa = zone.endswith(".arpa.")  # as in a home network, whose domain is home.arpa
+    if not is_zone_below_arpa and _strip_domain("arpa.", name) is not None:
+        return Reverse(reverse_address(name))
     body = _strip_domain(zone, name) if zone else None
     if body is None:
         return Recurse() if config.recursors else Refuse()

@@ -79,6 +79,14 @@ def test_external_names_and_zone_ds_go_to_recursors():
     assert plans.plan("consul.", DS, CONFIG) == plans.EmptyNonTerminal("dc1")
 
 
+@pytest.mark.parametrize("key", ["domain", "alt_domain"])
+def test_own_domain_may_be_below_home_arpa(key):
+    config = DNSConfig(**{key: "consul.home.arpa."})
+    assert plans.plan("web.service.consul.home.arpa.", A, config) == Service("web", "", "dc1")
+    assert plans.plan("1.2.3.10.in-addr.arpa.", A, config) == plans.Reverse("10.3.2.1")
+    assert plans.plan("printer.home.arpa.", A, config) == plans.Reverse(None)
+
+
 def test_ipv6_reverse_name_parses_to_address():
     nibbles = ".".join(reversed("20010db8000000000000000000000008"))
     assert plans.reverse_address(f"{nibbles}.ip6.arpa.") == "2001:db8::8"
