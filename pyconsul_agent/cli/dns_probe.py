@@ -5,12 +5,20 @@ from __future__ import annotations
 from dnslib import RCODE, DNSError, DNSRecord
 
 RESPONSE_TIMEOUT_S = 2.0
+NO_RECORDS = "no records"
 
 
 def probe_dns(host: str, port: int, name: str) -> str | None:
     """Query the addresses of `name` over UDP, and return the problem, or None on success."""
+    problem = _query(host, port, name, "A")
+    if problem == NO_RECORDS:  # the machine may have only an IPv6 address
+        return _query(host, port, name, "AAAA")
+    return problem
+
+
+def _query(host: str, port: int, name: str, record_type: str) -> str | None:
     try:
-        question = DNSRecord.question(name)
+        question = DNSRecord.question(name, record_type)
         response = DNSRecord.parse(question.send(host, port, timeout=RESPONSE_TIMEOUT_S, ipv6=":" in host))
     except TimeoutError:
         return "no response"
@@ -24,4 +32,4 @@ def probe_dns(host: str, port: int, name: str) -> str | None:
         return "a response to a different query"
     if response.header.rcode:
         return str(RCODE.get(response.header.rcode))
-    return None if response.rr else "no records"
+    return None if response.rr else NO_RECORDS

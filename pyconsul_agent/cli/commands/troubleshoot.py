@@ -95,6 +95,8 @@ class AgentObservations(Record):
     """The node ID of each catalog node, by name."""
     health: str
     """The status of this node's serfHealth check, or "" if there is no such check."""
+    address: str = ""
+    """The address that the agent advertises."""
     join_error: str = ""
     dialled: Mapping[str, str | None] = field(default_factory=dict)
     """The problem with each configured join address, or None if it accepts connections."""
@@ -179,7 +181,9 @@ def find_faults(observations: AgentObservations) -> list[str]:
         faults.append(f"another node is named {observations.name} (ID {catalog_id}): rename one of them with -node")
     elif observations.health == "critical":
         faults.append(
-            "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions?"
+            "the other members cannot reach this agent: is port 8301 open for UDP and TCP, in both directions? "
+            f"It advertises {observations.address}. If this machine's address has changed, restart the agent. "
+            "Behind NAT, it needs a VPN, or -advertise and a forwarded port"
         )
     if missing_names := [name for name in alive_peers if name not in observations.catalog]:
         faults.append(f"these members are not in the catalog yet: {', '.join(missing_names)}")
@@ -259,6 +263,7 @@ def query_agent(api: API, dial: Callable[[str, int], str | None]) -> AgentObserv
     return AgentObservations(
         name=name,
         node_id=config["NodeID"],
+        address=own_member.get("Addr", ""),
         is_server=config["Server"],
         members=members,
         leader=leader,

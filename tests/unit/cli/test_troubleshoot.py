@@ -26,7 +26,7 @@ from tests.unit.cli.systemd_support import fake_system
 
 WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",
-    "reason": "", "catalog": {"a": "1", "s": "2"}, "health": "passing",
+    "reason": "", "catalog": {"a": "1", "s": "2"}, "health": "passing", "address": "10.0.0.7",
 }  # fmt: skip
 ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": "No known Consul servers"}
 
@@ -61,7 +61,7 @@ ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason
             [r"copied from another\? Member 'b' has conflicting node ID '1' with this\Z", "no leader"],
         ),
         ({"leader": "", "join_error": "connection refused"}, ["no leader"]),
-        ({"health": "critical"}, ["cannot reach this agent"]),
+        ({"health": "critical"}, [r"cannot reach this agent.* advertises 10\.0\.0\.7\. .* restart the agent"]),
         ({"members": {"a": 1, "s": 1, "t": 1}}, ["these members are not in the catalog yet: t"]),
     ],
 )
@@ -320,6 +320,13 @@ def test_denial_names_required_permissions():
     refusal, advice = err.splitlines()
     assert refusal == "the agent refused to report its status: Unexpected response code: 403 (Permission denied)"
     assert advice.startswith("use a token with agent:read and node:read")
+
+
+def test_dns_check_accepts_a_node_with_only_an_ipv6_address():
+    with Agent() as consul:
+        consul.client.catalog.register("other", "fd00::7")
+        observations = AgentObservations(**{**WELL, "name": "other"}, dns=str(consul.dns), domain="consul")
+        assert dns_fault(observations) is None
 
 
 def test_dns_check_looks_up_own_node():
