@@ -421,6 +421,8 @@ def build(raw: Raw, *, warnings: tuple[str, ...] = (), dev_mode: bool = False) -
     values = _section_values(raw, Options, "", errors)
     if errors:
         raise ConfigError(multi_error(errors))
+    if "http_max_conns_per_client" in raw.get("limits", ()):
+        values["limits"] = replace(values["limits"], is_http_max_conns_set=True)
     return Options(**values, old_scripts=tuple(raw.get(LEGACY_SCRIPTS_KEY, ())), warnings=warnings, dev_mode=dev_mode)
 
 

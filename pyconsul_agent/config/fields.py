@@ -120,9 +120,9 @@ def block(**options: Unpack[FieldOptions]) -> Raw:
     return _option("block", EMPTY_MAPPING, options)  # type: ignore[no-any-return]
 
 
-def derived(default: Any) -> Any:
+def derived(default: Any, **options: Unpack[FieldOptions]) -> Any:
     """Declare a computed field, which has no key in configuration files."""
-    return _option("derived", default, {})
+    return _option("derived", default, options)
 
 
 def section(default: Any, **options: Unpack[FieldOptions]) -> Any:

@@ -207,6 +207,8 @@ class Limits(Record, kw_only=True):
     """The `limits` block: connection, rate and size limits for peers and clients."""
 
     http_max_conns_per_client: int = integer(200, debug="HTTPMaxConnsPerClient", reloads=True)
+    is_http_max_conns_set: bool = derived(False, reloads=True)
+    """Whether the configuration sets `http_max_conns_per_client`, even if to its default."""
     https_handshake_timeout: float = duration(5.0, debug="HTTPSHandshakeTimeout")
     rpc_handshake_timeout: float = duration(5.0, debug="RPCHandshakeTimeout")
     rpc_client_timeout: float = duration(60.0, reloads=True)

@@ -21,19 +21,23 @@ class PeerQuotas:
         self.total = 0
         self._held: dict[str | None, int] = {}
 
-    def is_full(self, address: str | None) -> bool:
+    def is_full(self, address: str | None, per_peer_max: int = 0) -> bool:
         """Return whether `try_acquire` would refuse this address."""
+        per_peer_max = per_peer_max or self.per_peer_max
         held_slots = self._held.get(address, 0)
         free_slots = self.total_max - self.total
         return (
             free_slots <= 0
-            or (address is not None and 0 < self.per_peer_max <= held_slots)
+            or (address is not None and 0 < per_peer_max <= held_slots)
             or (held_slots >= HEAVY_PEER_SLOTS_MIN and free_slots <= self.total_max // RESERVED_SLOTS_DIVISOR)
         )
 
-    def try_acquire(self, address: str | None) -> bool:
-        """Take a slot for `address`. Return False if its quota does not allow one."""
-        if self.is_full(address):
+    def try_acquire(self, address: str | None, per_peer_max: int = 0) -> bool:
+        """Take a slot for `address`. Return False if its quota does not allow one.
+
+        A positive `per_peer_max` replaces the usual limit.
+        """
+        if self.is_full(address, per_peer_max):
             return False
         self._held[address] = self._held.get(address, 0) + 1
         self.total += 1

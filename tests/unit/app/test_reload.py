@@ -146,6 +146,17 @@ def test_reload_toggles_ui():
 SERVER = {**BASE, "server": True, "bootstrap": True, "performance": {"raft_multiplier": 1}}
 
 
+def test_https_is_counted_separately_only_while_no_limit_is_set():
+    async def scenario(harness):
+        assert harness.agent._http.counts_https_separately
+        for limits, is_separate in (({"http_max_conns_per_client": 200}, False), ({"rpc_max_burst": 5}, True)):
+            harness.write({**SERVER, "limits": limits})
+            await harness.agent.reload()
+            assert harness.agent._http.counts_https_separately == is_separate
+
+    run(scenario, SERVER)
+
+
 @pytest.mark.heavy
 def test_reload_applies_snapshot_and_connection_limits():
     async def scenario(harness):

@@ -9,6 +9,7 @@ import pytest
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
+from pyconsul_agent.interfaces.http.server import transport
 from tests.support.certificates import Authority
 from tests.support.memory_files import MemoryFiles
 from tests.unit.http.bench import SERVER, serve
@@ -148,6 +149,34 @@ def test_handshake_times_out(mine, begun):
     else:
         assert 4.9 < elapsed_s < 5.1
         assert [pairs["error"] for _, pairs in warnings] == ["TLS handshake timed out"] * bool(mine.now.https)
+
+
+@pytest.mark.parametrize(("is_separate", "admitted", "plain_status"), [(True, 5, b"200"), (False, 2, b"429")])
+def test_https_connections_can_have_their_own_limit(monkeypatch, is_separate, admitted, plain_status):
+    monkeypatch.setattr(transport, "HTTPS_CONNECTIONS_PER_CLIENT_MAX", 5)  # real handshakes are slow
+    writers = []
+
+    async def status_on(reader, writer):
+        writers.append(writer)
+        writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\n")
+        return (await reader.readline()).split()[1]
+
+    async def https_status(bench):
+        return await status_on(*await upgrade_to_tls(await dial(bench), client()))
+
+    async def scenario(bench):
+        assert [await https_status(bench) for _ in range(admitted + 1)] == [b"200"] * admitted + [b"429"]
+        assert bench.server.is_refusing
+        plain_streams = await open_stream(bench.world.network.host("10.0.0.2"), SERVER, 8500)
+        assert await status_on(*plain_streams) == plain_status
+        writers[0].transport.abort()
+        await asyncio.sleep(1)
+        assert not bench.server.is_refusing
+        assert await https_status(bench) == b"200"
+        for writer in writers:
+            writer.transport.abort()
+
+    with_https(make_agent_tls(), scenario, connections_per_client=2, counts_https_separately=is_separate)
 
 
 @pytest.mark.gate

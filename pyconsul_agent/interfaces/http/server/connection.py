@@ -86,10 +86,10 @@ class SharedServerState(Protocol):
     timeouts: Timeouts
     stopped: bool
 
-    def admit(self, connection: Connection, client: str) -> bool:
+    def admit(self, connection: Connection, client: str, *, is_https: bool) -> bool:
         """Count a new connection from `client`. Returns False if the client has too many."""
 
-    def release(self, connection: Connection, client: str) -> None:
+    def release(self, connection: Connection) -> None:
         """Stop counting a connection that has closed."""
 
     def cached_response(self, head: Head) -> bytes | None:
@@ -172,7 +172,8 @@ class Connection(TimedProtocol):
             self._transport.abort()
             return
         self._client_address = peer_address(transport)[0]
-        self._admitted = self._server.admit(self, self._client_address)
+        is_https = transport.get_extra_info("ssl_object") is not None
+        self._admitted = self._server.admit(self, self._client_address, is_https=is_https)
         if not self._admitted:
             self._closing = True
             self._transport.write(TOO_MANY_REQUESTS_RESPONSE)
@@ -197,7 +198,7 @@ class Connection(TimedProtocol):
 
     def _release(self) -> None:
         if self._admitted:
-            self._server.release(self, self._client_address)
+            self._server.release(self)
 
     def end(self, answer: bytes = b"") -> inline.Job | None:
         """Close the connection now, and return the cancelled job, if any.

@@ -34,6 +34,8 @@ from pyconsul_agent.wire.go.gotime import format_http_time
 UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
 CONNECTIONS_PER_CLIENT_MAX = 200
+HTTPS_CONNECTIONS_PER_CLIENT_MAX = 1000
+"""compat: at Consul, an HTTPS client's blocking queries share one HTTP/2 connection. Here, each needs its own."""
 CONNECTIONS_MAX = 16_384
 HANDSHAKE_TIMEOUT_S = 5.0
 LAST_REQUEST_S = 0.25
@@ -51,6 +53,7 @@ class HTTPServer:
         log: Log,
         *,
         connections_per_client: int = CONNECTIONS_PER_CLIENT_MAX,
+        counts_https_separately: bool = False,
         head_bytes_max: int = 0,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
@@ -75,8 +78,11 @@ class HTTPServer:
         self._handshakes: list[Handshakes] = []
         self._clients = PeerQuotas(CONNECTIONS_MAX, connections_per_client)
         self.limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
-        self._refused_client: str | None = None
-        self._connections: dict[Connection, None] = {}  # an ordered set, so that simulations are deterministic
+        self.counts_https_separately = counts_https_separately
+        self._last_refusal: tuple[str, bool] | None = None
+        """The client that was refused last, and whether it used HTTPS."""
+        self._connections: dict[Connection, str | None] = {}
+        """The key under which each connection is counted. The order keeps simulations deterministic."""
         self.stopped = False
         self._cached_date = (0, b"")
         self.cache = RequestCache(self.head_bytes_max, pipeline.memory.caches)
@@ -174,24 +180,35 @@ class HTTPServer:
         """The addresses that the server listens on."""
         return [listener.local for listener in self._listeners]
 
-    def admit(self, connection: Connection, client: str) -> bool:
+    def admit(self, connection: Connection, client: str, *, is_https: bool) -> bool:
         """Count a new connection from `client`. Returns False if the client has too many."""
-        if not self._clients.try_acquire(None if connection.is_inherited else client):
-            self._refused_client = client
+        key, limit = self._quota(client, is_https)
+        if connection.is_inherited:
+            key = None
+        if not self._clients.try_acquire(key, limit):
+            self._last_refusal = client, is_https
             self.limit_log.record_hit(client, "limits.http_max_conns_per_client", open=self._clients.total)
             return False
-        self._connections[connection] = None
+        self._connections[connection] = key
         return True
+
+    def _quota(self, client: str, is_https: bool) -> tuple[str | None, int]:
+        """Return the key under which a client's connection is counted, and the limit for that key."""
+        if is_https and self.counts_https_separately:
+            return f"https://{client}", HTTPS_CONNECTIONS_PER_CLIENT_MAX
+        return client, self._clients.per_peer_max
 
     @property
     def is_refusing(self) -> bool:
         """Whether the client that was refused last would be refused again now."""
-        return self._refused_client is not None and self._clients.is_full(self._refused_client)
+        if self._last_refusal is None:
+            return False
+        key, limit = self._quota(*self._last_refusal)
+        return self._clients.is_full(key, limit)
 
-    def release(self, connection: Connection, client: str) -> None:
+    def release(self, connection: Connection) -> None:
         """Stop counting a connection that has closed."""
-        self._connections.pop(connection, None)
-        self._clients.release(None if connection.is_inherited else client)
+        self._clients.release(self._connections.pop(connection))
 
     def set_request_logging(self, is_wanted: bool) -> None:
         """Enable or disable per-request debug logging. It adds no overhead while disabled."""
