@@ -129,7 +129,9 @@ def test_frozen_suspect_is_left_after_a_second_although_its_kernel_acknowledges_
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("bytes_per_s", "size", "count"), [(250_000, 500_000, 12), (12_000, 30_000, 24)])
+@pytest.mark.parametrize(
+    ("bytes_per_s", "size", "count"), [(250_000, 500_000, 12), (12_000, 30_000, 24), (20_000, 500_000, 1)]
+)
 @pytest.mark.parametrize("is_upload", [False, True])
 def test_busy_connection_outlasts_late_probes_leader_changes_and_keepalives(is_upload, bytes_per_s, size, count):
     async def scenario(bench):
