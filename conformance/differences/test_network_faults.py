@@ -12,6 +12,9 @@ from tests.support.tiers import seed_params
 
 pytestmark = pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=10))
 
+LATE_LOOKUP = f"at {CLIENT}: DNS: no response"
+"""A resolver waits only 5 s, which both faults can exceed once."""
+
 
 def simulate(seed, role, fault):
     """Return what the applications at the client or at a follower notice of `fault(machines, agent)`."""
@@ -37,7 +40,7 @@ def simulate(seed, role, fault):
 def test_forgetful_router_fails_only_the_write_in_flight(seed, role, within_s):
     outcome = simulate(seed, role, forget_connections)
     assert outcome.lost_locks + outcome.wrong_results == []
-    assert set(outcome.read_errors) <= {f"at {CLIENT}: DNS: no response"}
+    assert outcome.read_errors in ([], [LATE_LOOKUP])
     assert len(outcome.write_errors) <= 1
     assert max(outcome.slowest_request_s, outcome.slowest_change_s) < within_s
 
@@ -45,4 +48,5 @@ def test_forgetful_router_fails_only_the_write_in_flight(seed, role, within_s):
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 def test_large_values_on_a_slow_line_only_delay_requests(seed, method):
     outcome = simulate(seed, "client", lambda machines, _: transfer_on_slow_line(machines, method))
-    assert outcome.lost_locks + outcome.wrong_results + outcome.write_errors + outcome.read_errors == []
+    assert outcome.lost_locks + outcome.wrong_results + outcome.write_errors == []
+    assert outcome.read_errors in ([], [LATE_LOOKUP])
