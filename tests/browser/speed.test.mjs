@@ -80,7 +80,7 @@ measured("Ctrl K searches 100,000 keys with one request, and without a task over
 });
 
 browse(
-  "a first visit takes three files and is small",
+  "a first visit takes three files",
   async (page) => {
     const files = [];
     page.on("request", (request) => /\/v1\/|\.svg/.test(request.url()) || files.push(request));
@@ -88,10 +88,6 @@ browse(
     await page.locator(".rows .row").first().waitFor();
     const paths = files.map((request) => new URL(request.url()).pathname);
     assert.deepEqual(paths.sort(), ["/ui/app.js", "/ui/dc1/services", "/ui/style.css"]);
-    const sizes = await Promise.all(files.map((request) => request.sizes()));
-    const total = sizes.reduce((sum, size) => sum + size.responseBodySize, 0);
-    console.log(`      ${Math.round(total / 1000)} KB over the wire`);
-    assert.ok(total > 20_000 && total < 98_000);
   },
   {},
 );

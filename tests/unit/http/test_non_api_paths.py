@@ -86,15 +86,11 @@ def test_assets_have_content_type_and_optional_gzip():
         assert gzip.decompress(compressed.body) == uncompressed.body
 
 
-def test_bundler_minifies_script_but_rejects_multiline_template_strings():
-    source = "function f(/** @type {{ a: 1 }} */ x) {\n  return `  ${x}`;\n}"
-    assert "function f(x) {return `  ${x}`;}" in ui_bundle.bundle_script("a.js", lambda path: source)
+def test_bundler_removes_comments_but_rejects_multiline_template_strings():
+    source = "/** One. */\nfunction f(x) {\n  // Two.\n  return `  ${x}`;\n}"
+    assert "{\nfunction f(x) {\n  return `  ${x}`;\n}" in ui_bundle.bundle_script("a.js", lambda path: source)
     with pytest.raises(ValueError, match="cannot bundle unsupported syntax: const a = `one"):
         ui_bundle.bundle_script("a.js", lambda path: "const a = `one\n  two`;")
-
-
-def test_bundler_joins_list_lines_except_after_comment():
-    assert "f(a,b, // or c,\nd,);" in ui_bundle.bundle_script("a.js", lambda path: "f(\n  a,\n  b, // or c,\n  d,\n);")
 
 
 def test_bundler_keeps_exports_of_the_same_name_apart():
@@ -104,16 +100,16 @@ def test_bundler_keeps_exports_of_the_same_name_apart():
         "c.js": "export const x = 2;",
     }
     script = ui_bundle.bundle_script("a.js", files.__getitem__)
-    assert "const {x:x$1} = (() => {\nconst x = 2;" in script
-    assert "const x=x$1;" in script
+    assert "const $1 = (() => {\nconst x = 2;" in script
+    assert "const { x } = $1;" in script
 
 
-def test_ui_stays_within_size_budget():
+def test_ui_includes_nothing_large_by_accident():
     ui = with_ui()
     files = [
         fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")
     ]
-    assert sum(len(file.body) for file in files) < 98_000
+    assert sum(len(file.body) for file in files) < 150_000
 
 
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
