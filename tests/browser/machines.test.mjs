@@ -89,3 +89,25 @@ browse(
     assert.notEqual(readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8"), admin);
   },
 );
+
+browse("a double click makes one join token, and Back asks before it is lost", async (page) => {
+  await page.goto(pyconsul("ui"));
+  await page.getByRole("link", { name: "Machines" }).click();
+  const posts = [];
+  page.on("request", (request) => request.method() === "POST" && /tokens/.test(request.url()) && posts.push(request));
+  await page.getByRole("button", { name: "Add a client" }).evaluate((button) => {
+    button.click();
+    button.click();
+  });
+  const command = page.getByRole("dialog").getByText("echo PYC1-client-");
+  await command.waitFor();
+  assert.equal(posts.length, 1);
+
+  const asked = page.waitForEvent("dialog");
+  await page.evaluate(() => history.back());
+  const question = await asked;
+  assert.match(question.message(), /not shown again/);
+  await question.dismiss();
+  await page.waitForURL(/machines$/);
+  assert.ok(await command.isVisible());
+});

@@ -78,9 +78,14 @@ async function showCommand(title, text, flags, token) {
   await confirmed({ title, text: [h("p", null, text), h("p", null, command)], action: "" });
 }
 
+/** Whether a join token is being made. A double click would otherwise make two, each with its own dialog. */
+let isAdding = false;
+
 /** Makes a join token for one machine, and shows it once. @param {string} role @param {string} flags */
 export async function add(role, flags) {
-  const made = await post("tokens", { Subject: role, TTL: HOUR_S, Uses: 1 });
+  if (isAdding) return;
+  isAdding = true;
+  const made = await post("tokens", { Subject: role, TTL: HOUR_S, Uses: 1 }).finally(() => (isAdding = false));
   const text = "Run this on the new machine within an hour. The token admits one machine, and is not shown again.";
   if (made) await showCommand(`Add a ${role}`, text, flags, made.Token);
 }
