@@ -79,7 +79,13 @@ export function testEditor(
       await input.fill("kept");
       await reopen();
       assert.equal(await input.inputValue(), "kept");
-      await button(page, /^Discard/).click();
+      const note = page.getByRole("status").filter({ hasText: "unsaved" });
+      assert.match(await note.innerText(), /: kept/);
+      assert.ok((await note.boundingBox()).y < (await input.boundingBox()).y);
+      await accessible(page);
+      await button(note, "Discard them").click();
+      await note.waitFor({ state: "detached" });
+      assert.equal(await input.inputValue(), "first");
     }
 
     // It is changed during an edit. The page is hidden, so only the save can find that out.

@@ -204,3 +204,18 @@ test("keeping my change of one source keeps their changes of the others", async 
   const denied = { Name: "intruder", Action: "deny" };
   assert.deepEqual(merged([api, old], [edited, old], [api, denied]), [edited, denied]);
 });
+
+guarded("Back shows a restored edit, although the form was left at its end", async (page) => {
+  await page.setViewportSize({ width: 1366, height: 320 });
+  await visit(page, "acls/tokens/create", secured);
+  await page.getByLabel("global-management").check();
+  await page.evaluate(() => scrollTo(0, document.body.scrollHeight));
+  await page.getByRole("link", { name: "Nodes", exact: true }).dispatchEvent("click");
+  await settled(page);
+  await page.goBack();
+  await settled(page);
+  const note = page.getByRole("status").filter({ hasText: "unsaved" });
+  assert.match(await note.innerText(), /Policies: global-management/);
+  const { y } = await note.boundingBox();
+  assert.ok(y >= 0 && y < 300, `the note is at ${y}`);
+});

@@ -33,7 +33,7 @@ export function keptDraft(name) {
  */
 export function pageDraft(name, editor, redraw) {
   const draft = keptDraft(name) ?? new Draft(editor, redraw, name);
-  draft.isRestored = draft.isEdited;
+  draft.restored = draft.isEdited ? { base: draft.base, value: draft.value } : null;
   draft.editor = editor;
   draft.redraw = redraw;
   return draft;
@@ -58,8 +58,8 @@ export class Draft {
   problem = "";
   /** Whether it is shown as JSON instead of as a form. */
   isRaw = false;
-  /** Whether its edit is from an earlier visit to the page. */
-  isRestored = false;
+  /** @type {{ base: any, value: any } | null} The edit as an earlier visit to the page left it. */
+  restored = null;
   /** @type {any} The latest known object: null if it is gone, and undefined if it is unknown. */
   #stored;
   /** @type {any} */
@@ -127,7 +127,7 @@ export class Draft {
 
   /** @param {any} value @param {string} [text] */
   edit(value, text) {
-    if (!this.isEdited) this.isRestored = false;
+    if (!this.isEdited) this.restored = null;
     this.#edit = { base: this.#edit?.base ?? this.#stored, value, text };
     if (this.name) this.#keep();
     this.problem = "";
@@ -189,6 +189,7 @@ export class Draft {
     if (!isEqual(base, this.theirs)) return false;
     if ((await this.editor.send(value, this.#stored)) === false)
       throw new Refusal("refused", "It was just changed by another client, so it was not saved.");
+    this.restored = null;
     try {
       this.#stored = await this.#read(value);
     } catch (error) {

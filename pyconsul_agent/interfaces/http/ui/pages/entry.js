@@ -16,7 +16,7 @@ import { bytes, number } from "../model/words.js";
 import { copy } from "../parts/copy.js";
 import { confirmed } from "../parts/dialog.js";
 import { diffView } from "../parts/diff.js";
-import { draftStatus, reportConflict, saveDraft } from "../parts/draft.js";
+import { draftForm, draftStatus, reportConflict, saveDraft } from "../parts/draft.js";
 import { expiryField, expiryView, readExpiry, watchExpiry, writeUrl } from "../parts/expiry.js";
 import { icon } from "../parts/icon.js";
 import { notice } from "../parts/notice.js";
@@ -65,8 +65,6 @@ export function entryPanel(page, key) {
   const expiry = watchExpiry(own, key);
   own.onStop(source.listen(() => expiry.hurry()));
   const draft = pageDraft(`key/${key}`, keyEditor(key), page.redraw);
-  // The key tree marks its drafts, and this form has its own button to discard one.
-  draft.isRestored = false;
   const storedOf = memo((entries, ExpireAfter) => entries && { entry: entries[0], ExpireAfter });
   /** @type {{ id: string, holder: import("../core/live.js").Live } | null} */
   let lock = null;
@@ -169,10 +167,9 @@ function valueView(entry, draft, isKept) {
     if (isEqual(draft.value, draft.base) && !draft.hasConflict) draft.discard();
   };
   const write = (/** @type {string} */ typed) => change({ Value: withEndingsOf(draft.base.Value ?? "", typed) });
-  return h(
-    "form",
+  return draftForm(
+    draft,
     {
-      class: "form",
       key: "text",
       onsubmit: (/** @type {Event} */ event) => (event.preventDefault(), void save(entry, draft)),
       onkeydown: saveByKey,

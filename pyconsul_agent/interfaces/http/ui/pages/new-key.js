@@ -6,7 +6,7 @@ import { h } from "../core/view.js";
 import { pageDraft } from "../model/draft.js";
 import { isJson, jsonProblem } from "../model/value.js";
 import { confirmed } from "../parts/dialog.js";
-import { draftStatus, formEvents, saveDraft } from "../parts/draft.js";
+import { draftForm, draftStatus, formEvents, saveDraft } from "../parts/draft.js";
 import { expiryField, writeUrl } from "../parts/expiry.js";
 import { crumbs } from "./crumbs.js";
 
@@ -45,9 +45,9 @@ export function newKeyPanel(page, folder) {
       return [
         crumbs(`${folder}new`),
         h("h2", null, "New key"),
-        h(
-          "form",
-          { class: "form", ...formEvents(draft, create) },
+        draftForm(
+          draft,
+          formEvents(draft, create),
           h(
             "label",
             { class: "field" },

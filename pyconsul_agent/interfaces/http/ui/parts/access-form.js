@@ -8,7 +8,7 @@ import { forget, read, store } from "../model/access.js";
 import { pageDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
-import { draftStatus, formEvents } from "./draft.js";
+import { draftForm, draftStatus, formEvents } from "./draft.js";
 import { attempt } from "./notice.js";
 
 /** @typedef {import("../model/draft.js").Draft} Draft */
@@ -63,9 +63,9 @@ export function accessForm({ kind, id, name, draft, fields, isFixed }) {
       go(to("acls", PLURAL[kind]));
     }
   };
-  return h(
-    "form",
-    { class: "form", key: "form", ...formEvents(draft) },
+  return draftForm(
+    draft,
+    { key: "form", ...formEvents(draft) },
     h("fieldset", { class: "form", disabled: !may("acl") }, fields),
     draftStatus(draft),
     may("acl") &&

@@ -47,12 +47,19 @@ export function formEvents(draft, save = () => saveDraft(draft)) {
   };
 }
 
-/** Shows the draft's conflict, the error of its last save, or that it was restored. @param {Draft} draft */
+/**
+ * Returns the form of a draft. A restored edit is announced above the fields, because Enter saves a form whose end is
+ * out of sight.
+ * @param {Draft} draft @param {Record<string, any>} attributes @param {import("../core/view.js").Child[]} children
+ */
+export function draftForm(draft, attributes, ...children) {
+  return h("form", { class: "form", ...attributes }, restoredNote(draft), children);
+}
+
+/** Shows the draft's conflict, or the error of its last save. @param {Draft} draft */
 export function draftStatus(draft) {
-  if (!draft.hasConflict) {
-    if (draft.problem) return h("p", { class: "problem", role: "alert", key: "error" }, draft.problem);
-    return draft.isRestored && draft.isEdited && restoredNote(draft);
-  }
+  if (!draft.hasConflict)
+    return draft.problem !== "" && h("p", { class: "problem", role: "alert", key: "error" }, draft.problem);
   const { base, value, theirs, text } = draft;
   const isInvalid = text !== undefined && jsonProblem(text) !== null;
   return h(
@@ -75,13 +82,31 @@ export function draftStatus(draft) {
   );
 }
 
-/** @param {Draft} draft */
+/** The restored edits whose note has been scrolled to. @type {WeakSet<object>} */
+const revealed = new WeakSet();
+
+/** Back restores the page's scroll position, which may be far below the note. @param {Draft} draft */
+function revealOnce({ restored, name }) {
+  if (!restored || revealed.has(restored)) return;
+  revealed.add(restored);
+  requestAnimationFrame(() => document.getElementById(`restored-${name}`)?.scrollIntoView({ block: "nearest" }));
+}
+
+/** It does not follow later edits, which would move the fields below it during a click. @param {Draft} draft */
 function restoredNote(draft) {
+  if (!draft.restored || !draft.isEdited) return null;
+  revealOnce(draft);
+  const { base, value } = draft.restored;
   return h(
-    "p",
-    { class: "soft", role: "status", key: "restored" },
-    "This form has unsaved changes from your last visit. ",
-    h("button", { type: "button", onclick: () => draft.discard() }, "Discard them"),
+    "div",
+    { id: `restored-${draft.name}`, class: "restored", role: "status", key: "restored" },
+    h(
+      "div",
+      { class: "actions" },
+      h("b", null, "This form has unsaved changes from your last visit."),
+      h("button", { type: "button", onclick: () => draft.discard() }, "Discard them"),
+    ),
+    !isEqual(base, value) && changeView("Unless you undo them, they are saved with your next edit:", base, value),
   );
 }
 
