@@ -37,7 +37,7 @@
         ├── DialError
         │   └── DialRefused     nothing is listening (evidence that the peer is down)
         ├── ConnectionLost
-        ├── ProviderDown        an outside HTTP server gave no response, or a 5xx
+        ├── ProviderDown        an outside HTTP server gave no response, or a 408, 429 or 5xx
         └── NetTimeout
 """
 
@@ -449,7 +449,7 @@ class ConnectionLost(NetError):
 
 
 class ProviderDown(NetError):
-    """An identity provider or Vault cannot be reached, gave no complete response, or responded with a 5xx status."""
+    """An identity provider or Vault cannot be reached, gave no complete response, or sent a 408, 429 or 5xx."""
 
 
 class NetTimeout(NetError):

@@ -22,6 +22,8 @@ USER_AGENT = "pyconsul"
 REQUEST_TIMEOUT_S = 10.0
 REPLY_BYTES_MAX = 1024 * 1024
 REASON_CHARS_MAX = 300
+BUSY_STATUSES = (408, 429)
+"""The 4xx statuses of an overloaded server, which say nothing about the document."""
 _URL_CREDENTIALS = patterns.pattern(r"(?<=://)[^/]*@|\?[^\s\"]*")
 """The parts of a URL that may hold a password. They are removed because any client that logs in sees the errors."""
 
@@ -43,7 +45,7 @@ class ProviderClient:
             method, url, headers, body or b"", tls=_tls_settings(ca_cert), verify=True
         )
         if status not in (200, 201):
-            kind = ProviderDown if status >= 500 else NetError
+            kind = ProviderDown if status >= 500 or status in BUSY_STATUSES else NetError
             raise kind(f"{_URL_CREDENTIALS.sub('', url)}: unexpected status {status}{error_reason(response_body)}")
         return response_body
 

@@ -148,6 +148,8 @@ class PublishedKeys:
         self._log = log
         self._cached_keys: list[jws.Key] = []
         self._failure: FetchFailed | None = None
+        self._was_refused = False
+        """Whether a fetch since the last success has failed for another reason than an outage."""
         self._keys_cached_at = self._fetched_at = -math.inf
         self._fetch_lock = asyncio.Lock()
 
@@ -168,8 +170,8 @@ class PublishedKeys:
             raise
 
     def _can_use_old_keys(self) -> bool:
-        """Return whether the last fetch found the server down, and the keys are young enough to outlast that."""
-        if self._failure is None or not self._failure.is_outage:
+        """Return whether every fetch since the last success found the server down, and the keys may outlast that."""
+        if self._failure is None or self._was_refused:
             return False
         return self._clock.monotonic() - self._keys_cached_at < OUTAGE_KEYS_AGE_MAX_S
 
@@ -205,8 +207,11 @@ class PublishedKeys:
                     error=str(failure),  # contains the URL, without credentials
                     has_usable_keys=self._can_use_old_keys(),
                 )
+            else:
+                self._was_refused = True
         else:
             self._failure = None
+            self._was_refused = False
             self._keys_cached_at = started_at
         self._fetched_at = self._clock.monotonic()
 

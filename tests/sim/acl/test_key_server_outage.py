@@ -18,6 +18,8 @@ FAULTS = {
     "5xx": (UNAVAILABLE, True),
     "no response": (b"", True),
     "half a response": (b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n{", True),
+    "408": (b"HTTP/1.1 408 -\r\n\r\n", True),
+    "429": (b"HTTP/1.1 429 -\r\n\r\n", True),
     "404": (b"HTTP/1.1 404 -\r\n\r\n", False),
     "invalid document": ({"keys": 7}, False),
 }
@@ -97,13 +99,18 @@ def test_silent_host_delays_one_login_a_minute():
 
 
 @pytest.mark.heavy
-def test_withdrawn_key_does_not_return_in_the_next_outage():
+@pytest.mark.parametrize("withdrawal", [{"keys": []}, FAULTS["404"][0], FAULTS["invalid document"][0]])
+def test_withdrawn_key_does_not_return_in_the_next_outage(withdrawal):
     async def scenario(site):
         async with old_keys(site) as (provider, can_log_in):
-            for page, is_accepted in ((UNAVAILABLE, True), ({"keys": []}, False), (UNAVAILABLE, False)):
+            withdrawn = ((UNAVAILABLE, True), (withdrawal, False), (UNAVAILABLE, False))
+            for page, is_accepted in (*withdrawn, (key_set(KEY), True)):
                 provider.pages["/keys"] = page
                 assert await can_log_in() is is_accepted
                 await asyncio.sleep(61)
+            provider.pages["/keys"] = UNAVAILABLE
+            await asyncio.sleep(601)
+            assert await can_log_in(), "a key that was published again outlasts an outage"
 
     simulate(scenario)
 
