@@ -276,6 +276,11 @@ class LocalState:
         self._notify(entry.check.service_id)
         return False
 
+    def resend_check(self, identity: str) -> None:
+        """Mark a check as out of sync, so that a refused write is tried again before the next full sync."""
+        self.checks[identity].in_sync = False
+        self._on_change()
+
     def runtime_service_ids(self) -> set[str]:
         """Return the IDs of the services that did not come from the configuration."""
         return {key for key, entry in self.services.items() if not entry.deleted and not entry.from_config}

@@ -3,6 +3,7 @@
 `node:write` may already delete the node's checks and services, which makes an instance healthy or unlists it. Here it
 may only move a stored check between critical and the status that a token with `service:write` last wrote. That limit is
 part of the check's output, so it survives restarts and changes of leader, and ends with the next ordinary write.
+A TTL check may only become critical, which its agent reports just before it removes the service.
 
 compat: Consul keeps the last status, so a dead instance stays in discovery.
 """
@@ -26,7 +27,7 @@ from pyconsul_agent.structs.requests import CheckStatusRequest
 
 OUTPUT = "The agent reports this status, because the check's token was deleted. Last status from that token: {limit}"
 _LIMIT_BY_OUTPUT = {OUTPUT.format(limit=status): status for status in STATUSES}
-_TYPES_NOT_RUN = ("ttl", "session", MAINTENANCE_TYPE)
+_TYPES_NOT_RUN = ("session", MAINTENANCE_TYPE)
 
 
 def authorize_status(store: Store, authorizer: Authorizer, request: CheckStatusRequest) -> HealthCheck:
@@ -34,13 +35,15 @@ def authorize_status(store: Store, authorizer: Authorizer, request: CheckStatusR
     authorize_node(store, authorizer, request.node, "")
     check = store.tables.checks.get(check_key(request.node, request.check_id))
     # One error for all of these, because the caller may not be allowed to read the check.
-    if check is None or check.service_id != request.service_id or not _is_run_by_agent(check):
+    if check is None or check.service_id != request.service_id or not _may_report(check, request.status):
         raise PermissionDenied(lacks="service:write", on=request.service_id)
     return check
 
 
-def _is_run_by_agent(check: HealthCheck) -> bool:
+def _may_report(check: HealthCheck, status: str) -> bool:
     if check.check_id == NODE_MAINTENANCE_CHECK_ID or check.check_id.startswith(SERVICE_MAINTENANCE_PREFIX):
+        return False
+    if check.type == "ttl" and status != "critical":
         return False
     return check.type not in _TYPES_NOT_RUN and check.status in STATUSES
 

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.agent.orphaned_checks import OrphanedChecks
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.errors import Refused, RPCError
 from pyconsul_agent.server.acl.orphaned_checks import OUTPUT
@@ -14,6 +15,7 @@ from tests.support.acl_cluster import ROOT, rule, simulate
 pytestmark = pytest.mark.gate
 
 PROBE = {"TCP": "10.0.0.99:80", "Interval": "2s", "Timeout": "1s"}
+HEARTBEAT = {"TTL": "10s", "Status": "passing", "DeregisterCriticalServiceAfter": "10m"}
 AGENT_RULES = rule("node", "client", "write") + rule("service_prefix", "", "read")
 
 
@@ -147,7 +149,9 @@ def test_server_permits_only_the_status_of_a_stored_probe_up_to_its_limit():
             {"node": "server", "service_id": "", "check_id": "serfHealth"},
             {"check_id": "new"},
             {"check_id": "new", "token": ROOT},
-            {"check_id": "beat"},
+            {"check_id": "beat", "status": "passing"},
+            {"check_id": "beat", "status": "warning"},
+            {"check_id": "beat", "token": await site.server.token(rule("node", "server", "write"))},
             {"check_id": "_service_maintenance:web", "status": "passing"},
             {"service_id": "db"},
         ):
@@ -188,5 +192,38 @@ def test_warning_leaves_time_to_stop_a_task_and_ends_with_a_new_token(is_stoppin
         assert await site.findings() == [("registration-orphaned", "warning")]
         await site.register(PROBE)
         assert await site.findings() == []
+
+    with_site(scenario)
+
+
+def test_service_that_is_removed_for_lack_of_its_token_counts_as_failed():
+    async def scenario(site):
+        await site.register(HEARTBEAT)
+        await site.server.revoke(site.token)
+        assert await site.statuses_after(600) == ["passing"]
+        assert await site.statuses_after(60) == []
+        assert "its last instance" in str(await site.server.ok("GET /v1/status/problems"))
+
+    with_site(scenario)
+
+
+def test_removal_does_not_depend_on_the_report(monkeypatch):
+    async def scenario(site):
+        await site.register(HEARTBEAT)
+        await site.server.revoke(site.token)
+        await asyncio.sleep(640)
+        assert await site.client.ok("GET /v1/agent/services") == {}
+
+    monkeypatch.setattr(OrphanedChecks, "report", lambda *_: asyncio.Event().wait())
+    with_site(scenario)
+
+
+def test_agents_token_can_fail_a_ttl_check_but_not_revive_it():
+    async def scenario(site):
+        await site.register({"TTL": "1h", "Status": "passing"})
+        assert await site.report()
+        with pytest.raises(Refused):
+            await site.report(status="passing")
+        assert await site.statuses_after(0) == ["critical"]
 
     with_site(scenario)
