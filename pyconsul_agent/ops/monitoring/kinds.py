@@ -783,7 +783,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "certificate-expiring": Kind(
         severity=WARNING,
-        when="the agent's certificate expires within 28 days, or `auto_encrypt` should already have renewed it",
+        when="the agent's certificate expires within 28 days ([less for a short-lived one](../guides/tls.md)), "
+        "or `auto_encrypt` should already have renewed it",
         action=_NEW_CERTIFICATE_ADVICE,
         enrolled_action=_RENEWAL_ADVICE,
     ),

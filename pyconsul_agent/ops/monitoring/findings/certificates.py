@@ -17,6 +17,9 @@ DAY_S = 86_400.0
 EXPIRY_WARNING_DAYS = 28
 RENEWAL_OVERDUE_FRACTION = 0.09
 """The fraction of its lifetime remaining at which an `auto_encrypt` certificate should have been renewed."""
+SHORT_LIFETIME_S_MAX = 8 * DAY_S
+SHORT_LIVED_OVERDUE_FRACTION = 0.04
+"""A program renews a certificate that lasts only days, possibly as late as after 95 % of its lifetime."""
 
 Finding = tuple[bool, str, Mapping[str, object]]
 """A certificate problem: whether it is an error, its message, and the key-value pairs to log."""
@@ -48,7 +51,7 @@ class CertificateInspector:
     def _warning_period_s(self, certificate: Certificate) -> float:
         if certificate is self._parsed_certificates.get(self._tls.now.issued_certificate):
             return RENEWAL_OVERDUE_FRACTION * (self._tls.now.issued_lifetime_s or certificate.ends - certificate.begins)
-        return EXPIRY_WARNING_DAYS * DAY_S
+        return _file_warning_period_s(certificate)
 
     def issued_expires_at(self) -> int:
         """Return when the cluster-issued certificate expires, in Unix seconds, or 0 if there is none."""
@@ -163,6 +166,16 @@ class OwnCertificates(CertificateInspector):
         while True:
             self.log_findings()
             await sleep(DAY_S)
+
+
+def _file_warning_period_s(certificate: Certificate) -> float:
+    """Return how long before its expiry to warn of a certificate that the cluster did not issue."""
+    lifetime_s = certificate.ends - certificate.begins
+    if lifetime_s <= SHORT_LIFETIME_S_MAX:
+        return SHORT_LIVED_OVERDUE_FRACTION * lifetime_s
+    if lifetime_s // DAY_S <= EXPIRY_WARNING_DAYS:  # the usual period would begin on its first day
+        return lifetime_s / 4
+    return EXPIRY_WARNING_DAYS * DAY_S
 
 
 def _forbidden_names(material: TLSMaterial) -> list[str]:

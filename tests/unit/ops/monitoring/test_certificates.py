@@ -49,6 +49,16 @@ def test_expiry_warning_starts_weeks_ahead(after, level, words):
         assert log.lines[0][2]["days"] == 19
 
 
+@pytest.mark.parametrize(
+    ("lifetime_days", "quiet_day", "warning_day"), [(1, 0.95, 0.97), (7, 6.65, 6.8), (28, 20, 22), (90, 61, 63)]
+)
+def test_warning_period_suits_the_lifetime(lifetime_days, quiet_day, warning_day):
+    certificate = CA.sign("client", valid=(DAY * 0, DAY * lifetime_days))
+    for day, expected in ((quiet_day, []), (warning_day, ["this agent's certificate expires soon"])):
+        certificates, _ = own(certificate, after=DAY * day)
+        assert [message for _, message, _ in certificates.findings()] == expected
+
+
 def test_expiry_warning_repeats_daily():
     certificates, log = own(CA.sign("client", valid=SPAN), after=DAY * 80)
 
