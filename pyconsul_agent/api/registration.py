@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import ipaddress
 import logging
 import math
 import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
+from urllib.parse import urlsplit
 
 from pyconsul_agent.api.agent import check_update
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
@@ -24,6 +26,7 @@ from pyconsul_agent.api.placement import Placement
 from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -41,6 +44,19 @@ UPDATES_MAX = 5
 """The maximum number of consecutive updates when the status keeps changing while an update is in flight."""
 FORGOTTEN_AFTER = "10m"
 """How long the instance of a crashed program stays critical before it is deregistered. Consul's minimum is a minute."""
+WARNED_NAMES_MAX = 256
+_WARNED_NAMES: BoundedCache[str, None] = BoundedCache(WARNED_NAMES_MAX)
+"""The services whose missing address this process has logged."""
+
+
+def _is_local(url: str) -> bool:
+    """Return whether a URL can only lead to this machine or container."""
+    host = urlsplit(url).hostname or ""
+    try:
+        address = ipaddress.ip_address(host)
+    except ValueError:
+        return host == "localhost"
+    return address.is_loopback or address.is_unspecified
 
 
 class _RegistrationBase:
@@ -57,6 +73,8 @@ class _RegistrationBase:
         self._status = SharedStatus()
         self._workers: Workers | None = None
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
+        self._logged_refusals: set[type[ConsulError]] = set()
+        """The kinds of refusal that were logged since the last success."""
         self._placement = Placement(caller, definition)
         self._last_credentials: object = None
         """The credentials of the last successful registration."""
@@ -110,6 +128,7 @@ class _RegistrationBase:
         if self._pid:
             raise RuntimeError(f"{self.id} is already registered")
         self._pid = os.getpid()
+        self._warn_of_missing_address()
         try:
             if self._workers is not None and await self._workers.join(self._caller, self._registration_body()):
                 self._status.move_to(self._workers)
@@ -125,6 +144,18 @@ class _RegistrationBase:
             self._pid = 0
             await shielded(self._caller, self._deregister(self._caller, IN_FLIGHT_S, logging.INFO))
             raise
+
+    def _warn_of_missing_address(self) -> None:
+        connection = self._caller.connection
+        if connection is None or connection.unix_path or _is_local(connection.url):
+            return
+        name = self._definition["Name"]
+        if self._definition["Port"] and not self._definition["Address"] and name not in _WARNED_NAMES:
+            _WARNED_NAMES.put(name, None)
+            LOG.warning(
+                "%s is listed at its agent's address; if it runs in a container or on another machine, pass `address`",
+                self.id,
+            )
 
     def _handle_sigterm(self, task: asyncio.Task[Any] | None = None) -> None:
         if self._workers is None:  # a `WebService` cooperates with its server's signal handlers instead
@@ -237,6 +268,7 @@ class _RegistrationBase:
                 if self._is_failing:
                     LOG.info("%s is registered", self.id)
                 self._is_failing = False
+                self._logged_refusals.clear()
 
     async def _consolidate_at_home(self, caller: Caller, timeout_s: float) -> None:
         """Move the service back to the home agent when possible, and remove its copies from other agents.
@@ -266,7 +298,12 @@ class _RegistrationBase:
                 return
 
     def _note_failure(self, error: ConsulError) -> None:
-        if not self._is_failing:
+        """Log the first failure, and each new kind of refusal, which waiting for the agent will not fix."""
+        is_refusal = isinstance(error, PermissionDenied) or (isinstance(error, APIError) and not is_passing(error))
+        is_new_refusal = is_refusal and type(error) not in self._logged_refusals
+        if is_new_refusal:
+            self._logged_refusals.add(type(error))
+        if is_new_refusal or not self._is_failing:
             LOG.warning("cannot register %s with Consul, retrying in the background: %r", self.id, error)
         self._is_failing = True
 
