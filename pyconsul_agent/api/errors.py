@@ -12,6 +12,11 @@ from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError, one_line
 
 TEXT_CHARACTERS_MAX = 2000
+_ADVICE_BY_VERIFY_CODE = {
+    **dict.fromkeys((2, 7, 18, 19, 20, 21), "; set CONSUL_CACERT to the file of the agent's CA"),
+    **dict.fromkeys((62, 64), "; set CONSUL_TLS_SERVER_NAME to a name in the agent's certificate"),
+}
+"""OpenSSL's codes for an unknown issuer, and for a host name or address that the certificate lacks."""
 NO_EXPIRY = "this agent does not support key expiry: it runs Consul or an older pyconsul"
 
 
@@ -138,6 +143,9 @@ def no_response_error(url: str, method: str, target: str, cause: Exception, *, w
     reason = "timed out" if is_timeout else str(cause) or type(cause).__name__
     if "\0" in reason or "\\x00" in reason:  # http.client and aiohttp quote binary responses, such as gRPC's
         reason = "that port does not speak HTTP/1"
+    tls_error = getattr(cause, "certificate_error", cause)  # aiohttp wraps it
+    if advice := _ADVICE_BY_VERIFY_CODE.get(getattr(tls_error, "verify_code", 0)):
+        reason += advice
     is_outcome_unknown = was_sent and _is_write(method)
     caveat = "; the write may have been applied" if is_outcome_unknown else ""
     error_class = RequestTimeout if is_timeout else NoAnswer

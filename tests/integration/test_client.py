@@ -282,8 +282,8 @@ async def test_client_configures_mutual_tls_from_environment(running, tmp_path, 
     async with running(**keys, verify_incoming_https=True, ports={"https": 8501}):
         monkeypatch.setenv("CONSUL_HTTP_SSL_VERIFY", "")  # as good as not set
         for name, value, expected_error in (
-            ("CONSUL_CACERT", files.ca, "certificate verify failed"),
-            ("CONSUL_TLS_SERVER_NAME", SERVER, "mismatch"),
+            ("CONSUL_CACERT", files.ca, "certificate verify failed.*set CONSUL_CACERT"),
+            ("CONSUL_TLS_SERVER_NAME", SERVER, "mismatch.*set CONSUL_TLS_SERVER_NAME"),
             ("CONSUL_CLIENT_CERT", files.certificate, "did not respond"),
             ("CONSUL_CLIENT_KEY", files.key, "CONSUL_CLIENT_KEY"),
         ):
