@@ -43,11 +43,10 @@ from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, shield
 from pyconsul_agent.api.transport import JITTER
 from pyconsul_agent.api.watching import WAIT_S, wait_text
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.lock_deadlines import LOCK_DELAY_MAX_S, LOCK_DELAY_S
 
 LOCK_FLAGS = 0x2DDCCBC058A50C18
 TTL_S_MIN = 10.0
-LOCK_DELAY_S_MIN, LOCK_DELAY_S_MAX = 15.0, 60.0
-"""Consul's default and maximum lock delay."""
 RENEWALS_PER_LEASE = 3
 """How many times the session is renewed during the period for which one renewal is valid."""
 REQUEST_TIMEOUT_S = 10.0
@@ -114,7 +113,7 @@ class Hold(ABC):
         self._caller = caller
         self._value = value
         self._settings = terms
-        self._guaranteed_s = min(terms.ttl_s, LOCK_DELAY_S_MAX)
+        self._guaranteed_s = min(terms.ttl_s, LOCK_DELAY_MAX_S)
         """How long after sending a renewal the lock is guaranteed not to pass to another client."""
         self._valid_s = self._guaranteed_s - terms.margin_s
         self._name = terms.session_name
@@ -272,7 +271,7 @@ class Hold(ABC):
         await shielded(self._caller, create(), IN_FLIGHT_S)
 
     def _lock_delay_s(self) -> float:
-        return min(max(self._settings.ttl_s, LOCK_DELAY_S_MIN), LOCK_DELAY_S_MAX)
+        return min(max(self._settings.ttl_s, LOCK_DELAY_S), LOCK_DELAY_MAX_S)
 
     async def _renew(self, caller: Caller, limit_s: float) -> bool:
         """Renew the session. Returns False if it no longer exists."""

@@ -24,7 +24,6 @@ from pyconsul_agent.structs.member import Member, MemberStatus
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"
 ACLS_OFF = "0"
 ACLS_ON = "1"
-ACLS_LEGACY = "2"
 GRPC_PORT_TAGS = ("grpc_port", "grpc_tls_port")
 UNIQUE_ID_VERSION_MIN = (0, 8, 5)
 """The first build in which two members of a joining list may not share an ID."""
