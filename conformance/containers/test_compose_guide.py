@@ -160,6 +160,7 @@ def test_cluster_of_the_guide_reports_faults_is_upgraded_and_is_restored(clone, 
         page.write("version.hcl", clone)
         page.run("up --build", clone, {"compose.secure.yml": f"compose.secure.yml:{OFFLINE_FILE}"})
         token = docker("exec", "server1", "cat", "/data/admin.token")
+        # This stands in for the reader's application.
         shell("client1", token, "pyconsul services register -name web && pyconsul kv put web/color blue")
         client_id = docker("exec", "client1", "cat", "/data/node-id")
 

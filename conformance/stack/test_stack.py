@@ -48,7 +48,7 @@ def test_consul_template_renders_with_application_token(lan):
     lan.provide("consul-template", go_program("template", "github.com/hashicorp/consul-template"))
     cluster = EnrolledCluster(lan, LATEST)
     cluster.application_token()
-    cluster.production.run("services register", cluster.client)
+    cluster.production.run("services register", cluster.client)  # stands in for the application that the page needs
     wait_for(lambda: cluster.api("GET /v1/health/service/web?passing"), "web is in the catalog")
     with complete_recipe("consul-template") as page:
         page.write("upstream.tpl", cluster.client)

@@ -230,6 +230,7 @@ class Walk:
             host.start("traefik", "traefik", "--configfile=traefik.yml", token="traefik.token")
             page.run("services register", host)
             assert soon(lambda: page.run("curl", host), "Traefik's route") == "billing", "Traefik routes by a tag"
+            page.run("services deregister", host)
             host.run("systemctl stop traefik")
 
     def stop(self) -> None:
