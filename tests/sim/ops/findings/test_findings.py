@@ -234,7 +234,7 @@ class Row:
     elsewhere: tuple[str, str, str] | None = None
 
 
-PAST, FUTURE, SOON = (-9 * DAY, -DAY), (DAY, 400 * DAY), (-DAY, 5 * DAY)
+PAST, FUTURE, SOON = (-9 * DAY, -DAY), (DAY, 400 * DAY), (-85 * DAY, 5 * DAY)
 OTHER_KEY = base64.b64encode(b"o" * 32).decode()
 STRANGER = ("gossip-key-wrong", "warning", "10.0.0.21")
 CERTIFICATES = {
