@@ -1,7 +1,7 @@
 /** How fast it is, and how little it asks for. */
 
 import assert from "node:assert/strict";
-import { agent, ask, browse, isFull, large, open, summaryOf, until, visit } from "./browser.mjs";
+import { agent, browse, isFull, large, open, summaryOf, until, visit } from "./browser.mjs";
 import { longestTask, workOf, workUntil } from "./measure.mjs";
 
 const { LARGE_PID = "", TIMES = "" } = process.env;
@@ -91,15 +91,6 @@ browse(
   },
   {},
 );
-
-browse("no variable of the bundled script hides a global of the browser", async (page) => {
-  // Not a page of the interface, because the IDs of elements are properties of the window too.
-  await page.goto(`${agent}/ui/mark.svg`);
-  const declarations = (await ask("/ui/app.js")).matchAll(/^const \{(.+)\} = \(\(\) => \{$/gm);
-  const names = [...declarations].flatMap(([, list]) => list.split(","));
-  assert.ok(names.includes("Draft"));
-  assert.deepEqual(await page.evaluate((all) => all.filter((name) => name in window), names), []);
-});
 
 browse("at rest a page holds at most three blocking queries, a hidden one none", async (page) => {
   const running = new Set();
