@@ -13,6 +13,7 @@ SMALL_QUOTA = "limits { state_max_bytes = 1048576 }"
 """Stands in for the default quota, which follows from the memory and would take minutes to fill."""
 FILL_QUOTA = "for n in 1 2 3; do head -c 400000 /dev/zero | pyconsul kv put fill/$n -; done"
 """Writes more than `SMALL_QUOTA`. Run it before that limit is set."""
+NO_WEB = "CRITICAL in dc1: Service web has no instances"
 MESSAGE_TIMEOUT_S = 270
 """The guides' `after` of two minutes, and 150 s to detect and send a problem."""
 

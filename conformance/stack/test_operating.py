@@ -29,8 +29,9 @@ def test_production_guide_gives_application_exclusive_key_access(enrolled):
     assert "all is well" in page.run("troubleshoot", client)
     token = enrolled.application_token()
     page.run("services register", client)
-    assert page.left == []
     wait_for(lambda: client.run("dig +short @127.0.0.1 -p 8600 web.service.consul") == "10.0.0.11\n", "web in DNS")
+    page.run("services deregister", client)
+    assert page.left == []
     assert client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue"
     assert client.call("PUT /v1/kv/web/color", b"red").status == 403
     assert client.call("PUT /v1/kv/bank/color", b"red", token=token).status == 403

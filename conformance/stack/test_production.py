@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from conformance.alerts import FILL_QUOTA, RECEIVER_PROGRAM, SMALL_QUOTA, receiver_urls, wait_for_message
+from conformance.alerts import FILL_QUOTA, NO_WEB, RECEIVER_PROGRAM, SMALL_QUOTA, receiver_urls, wait_for_message
 from conformance.stack.enrolled import ADMIN_TOKEN, create_web_token
 from conformance.stack.recipes import complete_recipe
 from tests.support.programs import program
@@ -42,6 +42,7 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
         start_cluster(page, servers, client)
         create_web_token(first)
         page.run("services register", client)
+        page.run("services deregister", client)
 
         page.write("/etc/pyconsul.d/notifications.hcl", *servers, fill=receiver_urls(outside.address))
         for server in servers:
@@ -56,17 +57,16 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
             page.run("pyconsul-backups.timer", server)
 
         assert "dc1" in page.run("backup verify", outside)
-        assert "CRITICAL" not in received()
+        assert "CRITICAL" not in received().replace(NO_WEB, "")
         page.run("systemctl stop", third)
         wait_for_message(received, "CRITICAL in dc1: Node s3 ")
         page.run("systemctl start pyconsul\n", third)
         wait_for_message(received, "RESOLVED in dc1: Node s3 ")
 
-    client.run("pyconsul services deregister -token-file web.token -id web")
     first.run(f"export CONSUL_HTTP_TOKEN_FILE={ADMIN_TOKEN}; {FILL_QUOTA}")
     for server in servers:
         server.write("/etc/pyconsul.d/quota.hcl", SMALL_QUOTA)
         server.run("systemctl reload pyconsul")
-    wait_for_message(received, "CRITICAL in dc1: Service web has no instances")
+    wait_for_message(received, NO_WEB)
     wait_for_message(received, "CRITICAL in dc1: The cluster: quota-exceeded")
     assert received().count("heartbeat\n") > 1

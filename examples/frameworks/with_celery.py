@@ -12,7 +12,7 @@ from with_django import fetch_price, live_settings, service
 from pyconsul_agent import ConsulError
 
 app = Celery(broker=os.environ.get("BROKER_URL", "redis://127.0.0.1"))
-app.conf.beat_schedule = {"report": {"task": "with_celery.report", "schedule": 2}}
+app.conf.beat_schedule = {"report": {"task": "with_celery.report", "schedule": 60}}
 
 
 @app.task(autoretry_for=(ConsulError, requests.RequestException), retry_backoff=True, max_retries=6)

@@ -17,7 +17,7 @@ from web_settings import LOCAL_COPY, PRICING_URL, Settings
 from pyconsul_agent import WebService
 
 settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "testserver", "web.service.consul"])
-service = WebService("web", port=int(os.environ.get("PORT", "8000")))
+service = WebService("web", address=os.environ.get("ADDRESS", ""), port=int(os.environ.get("PORT", "8000")))
 
 
 @functools.lru_cache(maxsize=1)

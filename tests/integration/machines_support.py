@@ -24,6 +24,8 @@ RELEASE_COMMIT = "5589e9d6"
 """The commit of release 0.3.0."""
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
 CHECKOUT = "/srv/checkout"
+EXAMPLE_REQUIREMENTS = ROOT / "examples/frameworks/requirements.txt"
+PIP = (sys.executable, "-m", "pip")
 ENVIRON = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 HIERARCHIES = ("/sys/fs/cgroup/systemd", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup/unified", "/sys/fs/cgroup")
 CPU_WEIGHTS = {"cpu.shares": 8 * 1024, "cpu.weight": 8 * 100}
@@ -42,20 +44,43 @@ def _make_debian(folder: Path) -> None:
     (root / "usr/bin/kill").unlink()  # minimal systems lack it
 
 
-def _make_image(folder: Path) -> None:
-    """Install release 0.3.0 as its manual says, and provide the wheels that pip needs to install this checkout."""
-    root, pip = folder / "root", (sys.executable, "-m", "pip")
-    call("cp", "-a", ensure_installed("debian12", (), _make_debian) / "root", root)
-    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASE_COMMIT)
-    call(*pip, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
+def _prepare_root(root: Path, *requirements: str | Path) -> None:
+    """Create a Debian system with the wheels that pip needs to install this checkout and `requirements` offline."""
+    call("cp", "-aT", ensure_installed("debian12", (), _make_debian) / "root", root)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
-    requirements = [*project["project"]["dependencies"], *project["build-system"]["requires"], *root.glob("srv/*.whl")]
-    call(*pip, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *requirements)
+    requirements += (*project["project"]["dependencies"], *project["build-system"]["requires"])
+    call(*PIP, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *requirements)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
-    script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
-        ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/
-        SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id"""
+    _run_in(root, "SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id")
+
+
+def _run_in(root: Path, script: str) -> None:
     call("chroot", root, "env", "-i", f"PATH={ENVIRON['PATH']}", "sh", "-ec", script)
+
+
+def _make_image(folder: Path) -> None:
+    """Install release 0.3.0 as its manual says."""
+    root = folder / "root"
+    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASE_COMMIT)
+    call(*PIP, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
+    _prepare_root(root, *root.glob("srv/*.whl"))
+    script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
+        ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/"""
+    _run_in(root, script)
+
+
+def _make_bare_image(folder: Path) -> None:
+    """Create a system with SSH and rsync, and download what the production guides install on it."""
+    root = folder / "root"
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    # pip evaluates markers for this interpreter, but redis needs async-timeout on Debian's Python 3.11.2.
+    _prepare_root(root, "-r", EXAMPLE_REQUIREMENTS, *extras["pytest"], "async-timeout")
+    for name in ("/etc/hosts", "/etc/resolv.conf"):
+        shutil.copy(name, root / "etc")
+    apt = ("chroot", root, "env", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_OFFLINE=1", "TMPDIR=/tmp", "apt-get", "-y")
+    call(*apt, "update")
+    call(*apt, "install", "--no-install-recommends", "openssh-server", "rsync")
+    call(*apt, "install", "--download-only", "curl", "redis-server")
 
 
 def _nspawn(image: Path) -> list[str]:
@@ -156,7 +181,7 @@ class Machine:
 def _copy_checkout(target: Path) -> Path:
     """Copy what an installation needs, so that edits during the test have no effect."""
     target.mkdir()
-    parts = ("pyconsul_agent", "scripts", "pyproject.toml", "README.md", "LICENSE")
+    parts = ("pyconsul_agent", "scripts", "examples", "pyproject.toml", "README.md", "LICENSE")
     subprocess.run(["cp", "-a", *(ROOT / part for part in parts), target], check=True)
     # Tests that run under `umask 077` leave private bytecode files, which `install` cannot fix on a read-only mount.
     subprocess.run(["chmod", "-R", "a+rX", target], check=True)
@@ -169,21 +194,30 @@ def _remove_group(group: Path) -> None:
 
 
 @contextlib.contextmanager
-def create_machines(count: int, *, is_released: bool = False, boot_count: int | None = None) -> Iterator[list[Machine]]:
+def create_machines(
+    count: int, *, is_released: bool = False, is_bare: bool = False, boot_count: int | None = None
+) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
     /opt/pyconsul has this checkout's package. With `is_released` it has release 0.3.0, and the checkout is in CHECKOUT.
+    With `is_bare` the checkout is there too, and pyconsul is not installed.
     """
     for name in ("debootstrap", "nsenter", "ip", "pgrep"):
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
-    image = ensure_installed("systemd", (ROOT / "pyproject.toml",), _make_image) / "root"
+    if is_bare:
+        image = ensure_installed("bare", (ROOT / "pyproject.toml", EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
+    else:
+        image = ensure_installed("systemd", (ROOT / "pyproject.toml",), _make_image) / "root"
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         subprocess.run(["ip", "link", "add", BRIDGE, "up", "type", "bridge"], check=True)
         stack.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)
         checkout = _copy_checkout(Path(folder, "checkout"))
-        mount = f"{checkout}:{CHECKOUT}" if is_released else f"{checkout}/pyconsul_agent:{SITE}/pyconsul_agent"
+        if is_released or is_bare:
+            mount = f"{checkout}:{CHECKOUT}"
+        else:
+            mount = f"{checkout}/pyconsul_agent:{SITE}/pyconsul_agent"
         all_machines = [
             Machine(image, Path(folder, str(number)), number, mount, stack) for number in range(1, count + 1)
         ]

@@ -1,0 +1,218 @@
+"""The production guide and then the guide for Python applications, on one cluster of machines with a real systemd.
+
+The test changes nothing that the pages do not. It only fills in their placeholders, and does what their prose says.
+"""
+
+import json
+import re
+import shlex
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from functools import partial
+
+import pytest
+
+from conformance.alerts import NO_WEB, RECEIVER_PROGRAM, receiver_urls, wait_for_message
+from conformance.stack.enrolled import ADMIN_TOKEN
+from conformance.stack.recipes import complete_recipe
+from tests.integration.machines_support import CHECKOUT, create_machines
+from tests.support.waiting import wait_for, wait_for_value
+
+pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
+
+VISITOR = """while sleep 0.1; do
+    for path in / /price; do curl -s -o /dev/null -w '%{http_code}\\n' http://localhost:8000$path; done
+done >> /run/visits"""
+
+
+class Shell:
+    """A reader's root shell on a machine."""
+
+    run_dir = "/run"
+
+    def __init__(self, machine):
+        self.machine = machine
+        self.address = machine.address
+
+    def run(self, script):
+        done = self.machine.run(f"cd /root && HOME=/root bash -euo pipefail -c {shlex.quote(script)}")
+        if done.returncode:
+            raise ValueError(f"{self.machine.name}$ {script}\n{done.stdout}{done.stderr}")
+        return done.stdout
+
+    def write(self, name, text):
+        self.machine.ok(f"cd /root && cat > {name}", text)
+
+    def copy(self, name, other):
+        """Copy a secret to the other shell's directory."""
+        other.machine.ok(f"umask 077 && cat > /root/$(basename {name})", self.run(f"cat {name}"))
+
+    def log(self, unit, flags=""):
+        return self.run(f"journalctl --output cat -u {unit} {flags}")
+
+
+class Site:
+    """Three servers, the application's machine, and a machine outside that receives alerts and backups."""
+
+    def __init__(self, machines):
+        self.shells = [Shell(machine) for machine in machines]
+        *self.servers, self.host, self.outside = self.shells
+        self.first = self.servers[0]
+        self.outside.write("receiver.py", RECEIVER_PROGRAM.read_text())
+        self.outside.run("systemd-run --unit receiver python3 /root/receiver.py")
+        self.received = partial(self.outside.log, "receiver")
+
+    def read(self, path):
+        token = self.first.run(f"cat {ADMIN_TOKEN}").strip()
+        return json.loads(self.host.run(f"curl -fsS -H 'X-Consul-Token: {token}' 'http://127.0.0.1:8500/v1/{path}'"))
+
+    def instances(self):
+        return self.read("health/service/web?passing")
+
+
+@pytest.fixture
+def site():
+    with create_machines(5, is_bare=True) as machines:
+        site = Site(machines)
+        yield site
+        print(site.received(), site.host.log("'web*'", "-n 60"))
+
+
+def start_cluster(page, site):
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(lambda shell: shell.run(f"cd {CHECKOUT} && sudo scripts/install"), site.shells))
+    output = page.run("install -init", site.first)
+    for shell in (*site.servers[1:], site.host):
+        prefix = "PYC1-client-" if shell is site.host else "PYC1-server-"
+        token = re.search(rf"{prefix}\S+", output)[0]
+        page.run(prefix, shell, {f"{prefix}...": token, "10.0.0.1": site.first.address})
+    wait_for(lambda: "all is well" in page.run("troubleshoot", site.host), "all is well", every_s=2)
+
+
+def try_a_token(page, application_page, site):
+    application_page.write("web.hcl", site.first)
+    application_page.run("policy create", site.first)
+    site.first.copy("web.token", site.host)
+    page.run("services register", site.host)
+    assert page.run("services deregister", site.host) == "Deregistered service: web\n"
+
+
+def set_up_alerts(page, site):
+    page.write("/etc/pyconsul.d/notifications.hcl", *site.servers, fill=receiver_urls(site.outside.address))
+    for server in site.servers:
+        page.run("systemctl reload", server)
+    wait_for(lambda: page.run("notify test", site.first).count("delivered") == 2, "the test message arrives")
+
+
+def copy_backups(page, site):
+    site.first.copy("/var/lib/pyconsul/backup.key", site.outside)
+    destination = {"backups.example.com": site.outside.address}
+    for server in site.servers[:2]:
+        key = server.run("mkdir -p .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cat .ssh/id_ed25519.pub")
+        site.outside.run(f"mkdir -p .ssh; echo {shlex.quote(key)} >> .ssh/authorized_keys")
+        server.run(f"ssh-keyscan {site.outside.address} > .ssh/known_hosts")
+        page.write("/etc/systemd/system/pyconsul-backups.service", server, fill=destination)
+        page.write("/etc/systemd/system/pyconsul-backups.timer", server)
+        page.run("pyconsul-backups.timer", server)
+
+
+def run_drill(page, site):
+    assert "dc1" in page.run("backup verify", site.outside)
+    page.run("systemctl stop", site.servers[2])
+    wait_for_message(site.received, "CRITICAL in dc1: Node m3 ")
+    page.run("systemctl start pyconsul\n", site.servers[2])
+    wait_for_message(site.received, "RESOLVED in dc1: Node m3 ")
+
+
+def start_application(page, site):
+    page.run("useradd", site.host)
+    page.run("pip install", site.host, {"/path/to/the/clone": CHECKOUT})
+    page.run("apt-get", site.host)
+    page.write("/etc/web/web.env", site.host)
+    assert page.run("enable --now web\n", site.host) == '{"color": "blue"}\n'
+    page.run("enable --now web-worker", site.host)
+    page.run("systemd-run", site.first)
+    check_application(page, site, "green")
+
+
+def check_application(page, site, color):
+    page.run("kv put", site.host, {"green": color})
+    expected = f'{{"color": "{color}"}}\n{color} costs 12\n'
+    wait_for_value(lambda: page.run("journalctl", site.host), expected, f"all use {color}")
+    wait_for(site.instances, "web is listed")
+
+
+@contextmanager
+def no_failed_request(host):
+    """Request both views while the block runs."""
+    host.write("/run/visitor", VISITOR)
+    host.run("systemd-run --unit visitor sh /run/visitor")
+    yield
+    statuses = host.run("systemctl stop visitor; cat /run/visits").split()
+    print(f"{len(statuses)} requests")
+    assert set(statuses) == {"200"}
+
+
+def deploy(page, site):
+    registered_at = site.instances()[0]["Service"]["CreateIndex"]
+    page.run("systemctl reload", site.host)
+    wait_for(lambda: site.host.log("web").count("Worker exiting") == 2, "the old workers exit")
+    check_application(page, site, "orange")
+    assert site.instances()[0]["Service"]["CreateIndex"] == registered_at
+
+
+def rotate_token(page, site):
+    old_token = site.host.run("cat web.token").strip()
+    page.run("token clone", site.first)
+    site.first.copy("new.token", site.host)
+    page.run("mv /etc/web/new.token", site.host)
+    page.run("token delete", site.first)
+    check_application(page, site, "red")
+    with pytest.raises(ValueError, match="ACL not found"):
+        site.first.run(f"pyconsul acl token read -self -token {old_token}")
+
+
+def reboot(page, site):
+    site.host.machine.power_off()
+    site.host.machine.boot()
+    wait_for(site.instances, "web is listed again")
+    wait_for(lambda: "costs 12" in site.host.log("web-worker", "--boot"), "beat's task runs", timeout_s=150, every_s=1)
+    check_application(page, site, "purple")
+
+
+def test_guides_end_with_an_application_that_survives_a_reboot_and_is_watched(site):
+    host = site.host
+    with complete_recipe("python-production") as page:
+        with complete_recipe("production") as production:
+            start_cluster(production, site)
+            try_a_token(production, page, site)
+            set_up_alerts(production, site)
+            copy_backups(production, site)
+            run_drill(production, site)
+        wait_for_message(site.received, NO_WEB)
+
+        start_application(page, site)
+        with no_failed_request(host):
+            deploy(page, site)
+            rotate_token(page, site)
+            page.write("/etc/pyconsul.d/https.hcl", host)
+            page.run("restart pyconsul", host)
+            check_application(page, site, "black")
+        assert "raised unexpected" not in host.log("web-worker")
+        page.run("CONSUL_CACERT", host)
+        check_application(page, site, "yellow")
+        assert "10 passed" in page.run("pytest -q", host)
+        wait_for_message(site.received, "RESOLVED in dc1: Service web ")
+        reboot(page, site)
+        page.run("services deregister", site.first)
+
+    wait_for_value(lambda: set(site.read("catalog/services")), {"consul", "web"}, "no trial service is left")
+    (instance,) = site.read("catalog/service/web")
+    url = f"http://{instance['ServiceAddress'] or instance['Address']}:{instance['ServicePort']}/"
+    assert host.run(f"curl -fsS -H 'Host: web.service.consul' {url}") == '{"color": "purple"}'
+    wait_for(lambda: site.first.run("pyconsul status"), "`status` exits with 0", timeout_s=120, every_s=2)
+
+    earlier_messages = site.received()
+    host.run("systemctl stop web")
+    assert site.read("agent/services") == {}
+    wait_for_message(lambda: site.received().removeprefix(earlier_messages), NO_WEB)
