@@ -125,6 +125,7 @@ class GossipPool:
         name = f"gossip {options.serf.pool} {options.name}"
         self._finishing_tasks.keep_running(self._halt_when_stopping, "gossip", name=name)
         self._finishing_tasks.keep_running(self._snapshot_file.run, "gossip snapshot")
+        await sleep(0)  # embedded agents that started earlier join first, which keeps their election repeatable
         now = self._now()
         self._driver.serf.start(now)
         self.has_started = True

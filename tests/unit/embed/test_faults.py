@@ -42,6 +42,11 @@ async def test_majority_continues_and_minority_catches_up(tls, tmp_path):
 
 
 @pytest.mark.gate
+def test_last_server_is_the_first_leader(consul_cluster):
+    assert consul_cluster.leader is consul_cluster.servers[-1]
+
+
+@pytest.mark.gate
 def test_no_leader_without_majority(consul_cluster):
     for server in consul_cluster.servers[:2]:
         consul_cluster.partition(server)
