@@ -539,7 +539,7 @@ class Connection(TimedProtocol):
         stamp_of = server.pipeline.caller_stamp if head.uses_agent_cache else server.pipeline.stamp
         stamp = stamp_of(target, head.headers) if head.cacheable or head.uses_agent_cache else None
 
-        if head.method in READ_METHODS or head.outlives_sender:
+        if head.method in READ_METHODS or (target.route is not None and target.route.outlives_sender):
             response = await server.pipeline.answer(target, request)
         elif self._has_held_requests and self._has_hung_up():
             response = server.pipeline.error_response(request, WriteAbandoned())
