@@ -304,6 +304,8 @@ def _fields(struct_type: Any, rules: _DecodeRules) -> dict[str, _Field]:
             convert = _decode_check_duration
         elif struct_type is Expectation and field.name == "status":
             convert = partial(_decode_status_codes, convert)
+        elif struct_type is Expectation and field.name == "json":  # a rounded number would never match
+            convert = partial(_decode_map, lambda value, path: value, "struct")
         final_type = hints[field.name] if hints[field.name] in (str, bool) else None
         if rules.snake and field.metadata.get("snake"):
             for name in (field.name, field.metadata.get("key", field.name)):
