@@ -2,9 +2,12 @@
 
 import asyncio
 import contextlib
+import gc
 import os
 import resource
 import socket
+import ssl
+import struct
 import subprocess
 import sys
 
@@ -13,6 +16,7 @@ import pytest
 from pyconsul_agent.env import real_net
 from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, TARGET_FD_LIMIT, has_room
+from pyconsul_agent.env.loops import loop_factory
 from pyconsul_agent.env.process_stats import RealHost
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
@@ -128,3 +132,28 @@ def test_can_accept_clients_is_false_with_one_spare_descriptor():
         assert not RealHost().can_accept_clients()
     with occupy_descriptors(0.5):
         assert RealHost().can_accept_clients()
+
+
+@pytest.mark.parametrize("new_loop", [asyncio.SelectorEventLoop, loop_factory()])
+def test_connection_that_is_reset_before_its_tls_handshake_is_closed_exactly_once(new_loop):
+    def reset_connection():
+        connection, _ = listener.accept()
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.close()
+        return asyncio.Protocol()
+
+    async def scenario():
+        with socket.socket() as probe:
+            descriptor = probe.fileno()
+        with pytest.raises(NetError, match="tls handshake") as failure:
+            await RealNet().connect(reset_connection, *listener.getsockname(), tls=ssl.create_default_context())
+        with socket.socket() as successor:
+            assert successor.fileno() == descriptor
+            del failure  # its traceback keeps the first socket alive
+            await asyncio.sleep(0.01)
+            gc.collect()
+            successor.bind((LOCAL, 0))
+
+    gc.collect()
+    with socket.create_server((LOCAL, 0)) as listener, asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(scenario())
