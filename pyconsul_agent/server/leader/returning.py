@@ -57,4 +57,7 @@ class ReturningAgents:
             self._log.warn(
                 "a returning agent has not reported its checks, so their old results count", node=member.name
             )
+        except Exception:  # the member would otherwise stay out of discovery until the next full reconciliation
+            self._on_done(member.name)
+            raise
         self._on_done(member.name)

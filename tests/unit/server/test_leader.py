@@ -403,3 +403,18 @@ def test_leader_does_not_remove_itself_under_another_letter_case():
     under_test = reconciler(membership)
     run(under_test.reconcile_member(member("ME", MemberStatus.LEFT, "id-1")))
     assert membership.changes == []
+
+
+def test_returning_agent_is_not_awaited_after_an_unexpected_error():
+    async def request_sync(member):
+        raise KeyError("bug")
+
+    async def scenario():
+        returning = ReturningAgents(request_sync, done_names.append, log)
+        await asyncio.wait([returning.request_report(NEW_NAME)])
+
+    done_names = []
+    log = Recorder()
+    run(scenario())
+    assert done_names == ["new"]
+    assert "Traceback" in str(log.lines)
