@@ -7,6 +7,7 @@ import ipaddress
 import logging
 import math
 import os
+import socket
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
@@ -27,6 +28,7 @@ from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.loopback import can_listen_on
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -50,13 +52,18 @@ _WARNED_NAMES: BoundedCache[str, None] = BoundedCache(WARNED_NAMES_MAX)
 
 
 def _is_local(url: str) -> bool:
-    """Return whether a URL can only lead to this machine or container."""
+    """Return whether a URL is known to lead to this machine or container. It resolves no name, which could block."""
     host = urlsplit(url).hostname or ""
     try:
         address = ipaddress.ip_address(host)
     except ValueError:
-        return host == "localhost"
-    return address.is_loopback or address.is_unspecified
+        return host in ("localhost", socket.gethostname().lower())
+    if address.is_loopback or address.is_unspecified:
+        return True
+    try:
+        return can_listen_on(host)
+    except OSError:  # for example, a system without IPv6
+        return False
 
 
 class _RegistrationBase:

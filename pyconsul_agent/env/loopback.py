@@ -58,7 +58,8 @@ def pick_free_address(ports: Mapping[str, int], environ: Mapping[str, str]) -> A
 
 def can_listen_on(address: str) -> bool:
     """Return whether this machine can listen on the address. Raises OSError."""
-    with socket.socket() as probe:
+    family = socket.AF_INET6 if ":" in address else socket.AF_INET
+    with socket.socket(family) as probe:
         try:
             probe.bind((address, 0))
         except OSError as error:

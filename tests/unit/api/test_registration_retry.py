@@ -82,6 +82,8 @@ def test_each_kind_of_refusal_after_an_outage_is_logged_once(consul, caplog, mon
         ("192.0.2.1:8500", {"port": 80, "address": "192.0.2.2"}, 0),
         ("192.0.2.1:8500", {}, 0),
         ("127.0.0.2:8500", {"port": 80}, 0),
+        ("192.0.2.7:8500", {"port": 80}, 0),
+        ("own.invalid:8500", {"port": 80}, 0),
         ("localhost:8500", {"port": 80}, 0),
         ("http://[::1]:8500", {"port": 80}, 0),
         ("unix:///nonexistent/agent.sock", {"port": 80}, 0),
@@ -92,6 +94,8 @@ def test_port_without_an_address_at_a_remote_agent_is_logged_once(url, options, 
         raise PermissionDenied("Permission denied", 403)
 
     monkeypatch.setattr(Placement, "register", refuse_without_sending)
+    monkeypatch.setattr(registration_module, "can_listen_on", lambda address: address == "192.0.2.7")
+    monkeypatch.setattr("socket.gethostname", lambda: "Own.invalid")
     monkeypatch.setattr(registration_module, "_WARNED_NAMES", BoundedCache(1))
     for _ in range(2):
         with sync.Consul(url) as client, pytest.raises(PermissionDenied), client.registered("web", **options):
