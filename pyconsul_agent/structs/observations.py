@@ -86,6 +86,8 @@ class Peer(Record, kw_only=True):
     clock_ahead_s: float | None = None
     has_gone_silent: bool = False
     """Whether the peer has not responded since an operator asked for findings, so that `report` proves no health."""
+    repeats: int = 0
+    """How many requests it has responded to only when they were repeated."""
     lapses: int = 0
     """How often the peer has recently stopped and resumed responding."""
 

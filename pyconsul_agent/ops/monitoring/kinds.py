@@ -371,7 +371,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "packet-loss": Kind(
         severity=WARNING,
-        when="a member has stopped responding and resumed three times during the last 24 requests for its findings",
+        when="a member has stopped responding and resumed three times during the last 24 requests for its findings, "
+        "or 18 of the last 120 had to be repeated",
         action="Check the network and the load on both machines. The machine that most agents report is the "
         "likely cause.",
         topic=NETWORK,

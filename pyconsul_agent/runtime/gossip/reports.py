@@ -11,6 +11,7 @@ import asyncio
 import math
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from enum import IntEnum
 from itertools import pairwise
 
 from pyconsul_agent.bounded import BoundedCache
@@ -34,8 +35,17 @@ ATTEMPTS = 3
 """How often a request is sent within that time, so that a slight loss of packets causes no lapses."""
 ROUND_TRIP_S_MAX = 4.0
 """The longest accepted round trip. A slower response says too little about the sender's clock."""
-REQUEST_OUTCOMES_KEPT = 24
-"""The number of recent requests per member for which the outcome is remembered."""
+REQUEST_OUTCOMES_KEPT = 120
+"""The number of requests per member for which the outcome is remembered. Fewer cannot tell 10 % of loss from 2 %."""
+RECENT_REQUESTS = 24
+
+
+class Outcome(IntEnum):
+    """Which attempt of a request got a response. A late response to the first one still counts."""
+
+    NONE = 0
+    REPEAT = 1
+    FIRST = 2
 
 
 class ReceivedReport(Record):
@@ -64,9 +74,9 @@ class Reports:
         self._send = send
         self._own_report: Report | None = None
         self._own_report_expires_at = -math.inf
-        self._request_outcomes: dict[str, BoundedCache[float, bool]] = {}
-        """Whether each recent request got a response, by member and stamp."""
-        self._first_stamps: BoundedCache[float, float] = BoundedCache(ATTEMPTS * REQUEST_OUTCOMES_KEPT)
+        self._request_outcomes: dict[str, BoundedCache[float, Outcome]] = {}
+        """The outcome of each request, by member and stamp."""
+        self._first_stamps: BoundedCache[float, float] = BoundedCache(ATTEMPTS * RECENT_REQUESTS)
         """The stamp of a request's first attempt, by the stamp of each attempt."""
         self._awaited_members: set[str] = set()
         self._all_reported = asyncio.Event()
@@ -127,7 +137,7 @@ class Reports:
             for member in members
         }
         for outcomes in self._request_outcomes.values():
-            outcomes.put(sent_at, False)
+            outcomes.put(sent_at, Outcome.NONE)
         self._awaited_members = set(self._request_outcomes)
         self.received = {
             name: received_report for name, received_report in self.received.items() if name in self._request_outcomes
@@ -135,8 +145,9 @@ class Reports:
         if not members:
             return
         self._all_reported.clear()
-        for _ in range(ATTEMPTS):
-            stamp = self._clock.monotonic()  # an earlier one would distort the round trip, and so the clock's offset
+        for attempt in range(ATTEMPTS):
+            # A repeat with the first stamp would distort the round trip, and so the clock's offset.
+            stamp = self._clock.monotonic() if attempt else sent_at
             self._first_stamps.put(stamp, sent_at)
             question = REPORT_TYPE + msgpack.encode(Report(sender=self._name, stamp=stamp))
             for member in members:
@@ -169,8 +180,16 @@ class Reports:
 
     def lapses(self, name: str) -> int:
         """Return how often a member has resumed responding after a missed request, among the recent requests."""
-        outcomes = self._request_outcomes[name].values() if name in self._request_outcomes else ()
-        return sum(now and not previous for previous, now in pairwise(outcomes))
+        outcomes = self._outcomes_of(name)[-RECENT_REQUESTS:]
+        return sum(1 for previous, now in pairwise(outcomes) if now and not previous)
+
+    def repeats(self, name: str) -> int:
+        """Return how many requests a member has responded to only when repeated, or 0 if no recent one needed that."""
+        outcomes = self._outcomes_of(name)
+        return outcomes.count(Outcome.REPEAT) if Outcome.REPEAT in outcomes[-RECENT_REQUESTS:] else 0
+
+    def _outcomes_of(self, name: str) -> list[Outcome]:
+        return list(self._request_outcomes[name].values()) if name in self._request_outcomes else []
 
     def receive(self, data: bytes) -> None:
         """Handle a message that starts with `REPORT_TYPE`."""
@@ -208,7 +227,8 @@ class Reports:
         )
         first_stamp = self._first_stamps.get(report.stamp, report.stamp)
         if first_stamp in (outcomes := self._request_outcomes[report.sender]):
-            outcomes[first_stamp] = True
+            outcome = Outcome.FIRST if report.stamp == first_stamp else Outcome.REPEAT
+            outcomes[first_stamp] = max(outcomes[first_stamp], outcome)
         self._awaited_members.discard(report.sender)
         if not self._awaited_members:
             self._all_reported.set()

@@ -364,6 +364,7 @@ class Findings:
             clock_ahead_s=received_report.clock_ahead_s if received_report else None,
             has_gone_silent=report is not None and report.stamp < self._requested_at,
             lapses=self._node.reports.lapses(member.name),
+            repeats=self._node.reports.repeats(member.name),
         )
 
     def _update_gauges(self) -> None:

@@ -25,6 +25,8 @@ LISTED_ITEMS_MAX = 8
 """The maximum number of faults per kind, where the catalog or an agent's services could produce thousands."""
 LAPSES_WARN_THRESHOLD = 3
 """The number of interruptions that triggers a warning. A restart or a pause causes just one."""
+REPEATS_WARN_THRESHOLD = 18
+"""Of 120 requests, a loss of 2 % in each direction repeats about 5, and a loss of 10 % about 22."""
 ACL_MODE_DESCRIPTIONS = {ACLS_OFF: "are off", "allow": "allow by default", "deny": "deny by default"}
 SECOND_CLUSTER_ADVICE = (
     "If this server lost its disk and was started with -init again, it has created a second cluster. In that case, "
@@ -450,6 +452,9 @@ def _check_peer(peer: Peer, observer: str) -> Iterator[Condition]:
         yield Condition("agent-unobserved", peer.name, summary)
     if peer.lapses >= LAPSES_WARN_THRESHOLD:
         summary = f"The agent's responses to {observer} have been interrupted {peer.lapses} times recently."
+        yield Condition("packet-loss", peer.name, summary)
+    elif peer.repeats >= REPEATS_WARN_THRESHOLD:
+        summary = f"{observer} has had to repeat {peer.repeats} recent requests to the agent."
         yield Condition("packet-loss", peer.name, summary)
 
 

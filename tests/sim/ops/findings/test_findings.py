@@ -383,6 +383,17 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
 
 
 @pytest.mark.gate
+def test_moderate_packet_loss_is_reported_although_repeats_get_through():
+    async def scenario(site):
+        for loss, wait_s in ((0.15, 600), (0, 130)):
+            site.world.network.set_link(site.nodes["s1"].host, site.nodes["c1"].host, loss=loss)
+            await asyncio.sleep(wait_s)
+            assert ("packet-loss" in {finding["Kind"] for finding in await site.findings("s1")}) == bool(loss)
+
+    simulate(scenario, names=("s1", "s2", "s3", "c1"))
+
+
+@pytest.mark.gate
 def test_slight_packet_loss_is_no_finding():
     clients = ("c1", "c2")
 
