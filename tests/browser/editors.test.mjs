@@ -219,3 +219,24 @@ guarded("Back shows a restored edit, although the form was left at its end", asy
   const { y } = await note.boundingBox();
   assert.ok(y >= 0 && y < 300, `the note is at ${y}`);
 });
+
+browse("typing in a restored draft does not compare its lines again", async (page) => {
+  await ask("/v1/kv/trial/lines", "PUT", "one\ntwo");
+  await visit(page, "kv/trial/lines/edit");
+  const value = page.getByLabel("Value of trial/lines");
+  await value.fill("first\nsecond");
+  await page.getByRole("link", { name: "Nodes", exact: true }).click();
+  await settled(page);
+  await page.goBack();
+  await page.getByText("2 lines removed, 2 added").waitFor();
+  // Each comparison allocates one table, with a cell for each pair of lines.
+  await page.evaluate(() => {
+    const construct = (type, args) => ((window.tables += 1), new type(...args));
+    Object.assign(window, { tables: 0, Uint16Array: new Proxy(Uint16Array, { construct }) });
+  });
+  await value.pressSequentially("more");
+  await settled(page);
+  assert.equal(await page.evaluate(() => window.tables), 0);
+  await button(page, "Discard them").click();
+  await ask("/v1/kv/trial/lines", "DELETE");
+});

@@ -96,7 +96,6 @@ function revealOnce({ restored, name }) {
 function restoredNote(draft) {
   if (!draft.restored || !draft.isEdited) return null;
   revealOnce(draft);
-  const { base, value } = draft.restored;
   return h(
     "div",
     { id: `restored-${draft.name}`, class: "restored", role: "status", key: "restored" },
@@ -106,8 +105,21 @@ function restoredNote(draft) {
       h("b", null, "This form has unsaved changes from your last visit."),
       h("button", { type: "button", onclick: () => draft.discard() }, "Discard them"),
     ),
-    !isEqual(base, value) && changeView("Unless you undo them, they are saved with your next edit:", base, value),
+    restoredChanges(draft.restored),
   );
+}
+
+/** The views of restored edits. @type {WeakMap<object, import("../core/view.js").Child>} */
+const changeViews = new WeakMap();
+
+/** Each key press redraws the form, and comparing a long text is slow. @param {{ base: any, value: any }} restored */
+function restoredChanges(restored) {
+  if (!changeViews.has(restored)) {
+    const { base, value } = restored;
+    const title = "Unless you undo them, they are saved with your next edit:";
+    changeViews.set(restored, !isEqual(base, value) && changeView(title, base, value));
+  }
+  return changeViews.get(restored);
 }
 
 /**
