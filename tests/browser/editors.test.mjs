@@ -225,8 +225,7 @@ browse("typing in a restored draft does not compare its lines again", async (pag
   await visit(page, "kv/trial/lines/edit");
   const value = page.getByLabel("Value of trial/lines");
   await value.fill("first\nsecond");
-  await page.getByRole("link", { name: "Nodes", exact: true }).click();
-  await settled(page);
+  await visit(page, "nodes");
   await page.goBack();
   await page.getByText("2 lines removed, 2 added").waitFor();
   // Each comparison allocates one table, with a cell for each pair of lines.
