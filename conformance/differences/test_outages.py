@@ -110,7 +110,8 @@ def simulate_enrolled(seed, steady_agents, cause_events, afterwards=None):
         world.run(whole(EnrolledMachines(world)))
 
 
-@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=20))
+# With the second seed, the client subscribes at a follower just after it has read a change at the leader.
+@pytest.mark.parametrize("seed", seed_params([1, 143746939], pytest.mark.heavy, long=20))
 def test_restarts_of_an_enrolled_cluster_lose_nothing(seed):
     async def restart_servers(scenario, machines):
         for name in SERVERS:

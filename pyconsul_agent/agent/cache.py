@@ -67,6 +67,8 @@ PREFETCH_RETRY_S = (0.1, 60.0)
 """The initial and maximum delay between prefetch attempts."""
 SNAPSHOT_TIMEOUT_S = 10.0
 """How long a subscription may take to deliver its snapshot before the cache falls back to an RPC."""
+CATCH_UP_S = 1.0
+"""How long a server may take to reach an index that callers already have, before its older reply is accepted."""
 TIMER_MARGIN_S = 0.01
 """The event loop rounds its timers, and one that fired early would subscribe once more."""
 STREAM_IDLE_S = 1200.0
@@ -394,7 +396,7 @@ class Cache:
         entry = slot.entry
         failures = 0
         try:
-            view = HealthView(request)
+            view = HealthView(request, entry.index)
         except ValueError:
             return  # fall back to an RPC, so that a server reports the invalid filter
         while self._subscriber is not None and self._may_stream(entry, request) and failures < STREAM_FAILURES_MAX:
@@ -404,6 +406,9 @@ class Cache:
             except TimeoutError:
                 if not view.complete:
                     return
+                if view.is_behind:
+                    view.awaited_index = 0
+                    self._store_view(slot, view)
                 if self._clock.monotonic() - entry.used_at >= STREAM_IDLE_S:
                     self._table.drop(entry)
                     self._remove_slots([entry])
@@ -430,10 +435,18 @@ class Cache:
     async def _consume_subscription(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
-        Raises TimeoutError if no snapshot arrives or the entry may have been unused for too long.
+        Raises TimeoutError if no snapshot arrives, the view stays behind, or the entry may have been unused for too
+        long.
+
+        Followers apply a change a moment after the leader. So the previous server may have sent a change that this
+        one's snapshot still lacks. Callers keep the newer reply until the change arrives here too. If it does not, the
+        state was probably restored while there was no subscription.
         """
         entry = slot.entry
         has_updates = False
+        catch_up_deadline: float | None = None
+        if view.is_behind:  # the previous subscription ended before it had caught up
+            view.expect_snapshot()
         async with (
             timeout(SNAPSHOT_TIMEOUT_S) as limit,
             aclosing(subscriber.subscribe(view.subscribe_request)) as messages,
@@ -443,14 +456,22 @@ class Cache:
             async for message in messages:
                 if not view.apply(EVENT.decode(message)):
                     continue
+                if view.is_behind:
+                    if catch_up_deadline is None:
+                        catch_up_deadline = asyncio.get_running_loop().time() + CATCH_UP_S
+                    limit.reschedule(catch_up_deadline)
+                    continue
                 has_updates = True
                 limit.reschedule(self._unused_at(entry))
-                self._remove_slots(self._table.store_value(entry, view.reply(), view.index, self._clock.monotonic()))
-                slot.retry_now.clear()
-                slot.fetches.notify()
+                self._store_view(slot, view)
                 if entry.gone:
                     break
         return has_updates
+
+    def _store_view(self, slot: _FetchSlot, view: HealthView) -> None:
+        self._remove_slots(self._table.store_value(slot.entry, view.reply(), view.index, self._clock.monotonic()))
+        slot.retry_now.clear()
+        slot.fetches.notify()
 
     def _unused_at(self, entry: CacheEntry) -> float:
         """Return the loop time at which an entry's subscription ends, unless it is used. A change is no use."""
@@ -478,14 +499,17 @@ class Cache:
         """Make one RPC and store its reply or error in the entry."""
         entry = slot.entry
         loop = asyncio.get_running_loop()
-        # After an error we may reach different servers with lower indexes, so read without blocking first.
         blocking = kind.refreshed and entry.valid and entry.error is None
         connected_timer = loop.call_later(CONNECTED_AFTER_S, _mark_connected, entry) if blocking else None
+        if blocking:
+            request = _build_request(request, entry.index, self._call_wait_s(kind, request))
+        elif kind.refreshed and entry.valid:
+            # After an error, another server may respond. It does so at once, unless it has not reached this index.
+            request = _build_request(request, entry.index - 1, CATCH_UP_S)
+        else:
+            request = _build_request(request, 0, 0.0)
         try:
-            wait_s = self._call_wait_s(kind, request)
-            reply = await self._caller.call(
-                kind.method, _build_request(request, entry.index if blocking else 0, wait_s)
-            )
+            reply = await self._caller.call(kind.method, request)
         except ConsulError as error:
             if entry.valid and entry.lost_contact_at is None and not isinstance(error, UnknownToken):
                 self._log.warn("Cannot refresh a cached response", kind=kind.name, error=str(error))

@@ -21,10 +21,11 @@ INSTANCES_MAX = 100_000
 class HealthView:
     """The instances of one service that match a query. Applies the filters that a server would apply.
 
-    The constructor raises ValueError for an invalid filter expression.
+    `served_index` is the index of a reply that callers already have. The constructor raises ValueError for an invalid
+    filter expression.
     """
 
-    def __init__(self, request: ServiceSpecificRequest) -> None:
+    def __init__(self, request: ServiceSpecificRequest, served_index: int = 0) -> None:
         self._request = request
         if request.connect or not request.tag_filter:
             self._tags = []
@@ -39,6 +40,13 @@ class HealthView:
         self.complete = False
         """Whether a full snapshot has arrived. Until then, the view must not be served."""
         self.index = 0
+        self.awaited_index = served_index
+        """The index that was served before the current snapshot, until the view has reached it. Otherwise 0."""
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether the view is complete, but older than a reply that callers already have."""
+        return self.complete and self.index < self.awaited_index
 
     @property
     def subscribe_request(self) -> SubscribeRequest:
@@ -54,7 +62,13 @@ class HealthView:
         )
 
     def reset(self) -> None:
-        """Clear the view, because the servers' state was replaced."""
+        """Clear the view, because the servers' state was replaced. The next snapshot may have any index."""
+        self.expect_snapshot()
+        self.awaited_index = 0
+
+    def expect_snapshot(self) -> None:
+        """Clear the view for another snapshot of the same state."""
+        self.awaited_index = max(self.awaited_index, self.index)
         self._rows.clear()
         self.complete = False
         self.index = 0
@@ -62,7 +76,7 @@ class HealthView:
     def apply(self, event: SubscribeEvent) -> bool:
         """Apply an event, and return whether there is a new reply. Raises DecodeError for an invalid event."""
         if event.new_snapshot_to_follow:
-            self.reset()
+            self.expect_snapshot()
             return False
         if event.end_of_snapshot:
             self.complete = True
@@ -75,6 +89,8 @@ class HealthView:
             return False
         # An index of 0 would make callers poll in a busy loop.
         self.index = max(1, event.index)
+        if not self.is_behind:
+            self.awaited_index = 0
         return True
 
     def reply(self) -> IndexedCheckServiceNodes:

@@ -408,3 +408,35 @@ def test_large_response_size_is_estimated_by_sampling():
         assert estimate_encoded_size(reply(count)) == pytest.approx(len(encode(reply(count))), rel=0.1, abs=200)
     large_response = IndexedServices(services={f"service-{n}": ("a", "b") for n in range(1000)})
     assert estimate_encoded_size(large_response) == pytest.approx(len(encode(large_response)), rel=0.1, abs=200)
+
+
+async def fail_refresh_once(cache, servers, next_index):
+    """Cache index 5, and let its refresh fail. Return when it has reached a server that is at `next_index`."""
+    await get_first_node(cache)
+    await asyncio.sleep(2)
+    original_call = servers.call
+
+    async def call_next_server(method, request):
+        servers.error, servers.index, servers.call = None, next_index, original_call
+        return await original_call(method, request)
+
+    servers.error, servers.call = RPCError("connection lost"), call_next_server
+    servers.wake()
+    await asyncio.sleep(caches.CATCH_UP_S / 2)
+    assert servers.error is None
+
+
+@scenario()
+async def test_refresh_after_an_error_waits_for_a_lagging_server(cache, servers):
+    await fail_refresh_once(cache, servers, next_index=4)
+    assert (await get_first_node(cache))[0] == "n5"
+    servers.write(6)
+    await asyncio.sleep(0.01)
+    assert await get_first_node(cache) == ("n6", hit())
+
+
+@scenario()
+async def test_refresh_after_an_error_accepts_a_server_that_stays_behind(cache, servers):
+    await fail_refresh_once(cache, servers, next_index=4)
+    await asyncio.sleep(caches.CATCH_UP_S)
+    assert await get_first_node(cache) == ("n4", hit())

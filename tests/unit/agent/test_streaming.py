@@ -2,12 +2,13 @@
 
 import asyncio
 import random
+from contextlib import asynccontextmanager
 
 import pytest
 
 from conformance.vectors.check_rpc_subscribe import copy_store
 from pyconsul_agent.agent import cache as caches
-from pyconsul_agent.agent.cache import STREAM_IDLE_S, STREAM_RETRY_S, Cache
+from pyconsul_agent.agent.cache import CATCH_UP_S, STREAM_IDLE_S, STREAM_RETRY_S, Cache
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.client.streaming import NO_GRPC_RETRY_S, StreamingClient
@@ -146,7 +147,7 @@ async def test_subscription_survives_restore(agent):
     agent.write(register("web", 2))
     await asyncio.sleep(0.1)
     agent.store.restore(old)
-    await asyncio.sleep(2)
+    await asyncio.sleep(CATCH_UP_S / 2)
     assert await agent.get() == (["web1"], 11, 1, True)
     assert agent.asked == []
 
@@ -166,6 +167,68 @@ async def test_subscription_resumes_on_other_server_at_same_index(agent):
     assert await agent.get() == (["web1", "web2"], 12, 1, True)
     assert agent.asked == []
     agent.server = second
+
+
+@asynccontextmanager
+async def moved_to_older_server(agent, address="127.0.0.3"):
+    """Replace the agent's server by one that has only web1, at index 11. Enter once the agent has subscribed there."""
+    older = World()
+    older.write(register("web"))
+    port = RPCServer(MemoryNet(address, agent.network), Clock(), agent.log, None, grpc=older.streaming.serve)
+    await port.start(address, 8300)
+    (previous,) = agent.servers
+    agent.servers[:] = [ServerAddress(address, address, 8300, "dc1")]
+    agent.streams.forget(previous)
+    try:
+        async with asyncio.timeout(5):
+            while not len(older.streaming.feeds):
+                await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)
+        yield older
+    finally:
+        await port.close()
+        await older.streaming.close()
+
+
+@with_agent
+async def test_lagging_server_does_not_take_callers_back(agent):
+    agent.write(register("web"), register("web", 2), register("web", 3))
+    newest = (await agent.get())[:2]
+    async with moved_to_older_server(agent) as follower:
+        assert (await agent.get())[:2] == newest
+        for number in (2, 3):
+            follower.write(register("web", number))
+            await asyncio.sleep(0.01)
+            assert (await agent.get())[:2] == newest
+        follower.write(deregister("web"))
+        await asyncio.sleep(0.01)
+        assert (await agent.get())[:2] == (["web2", "web3"], 14)
+
+
+@with_agent
+async def test_second_lagging_server_does_not_take_callers_back(agent):
+    agent.write(register("web"), register("web", 2))
+    await agent.get()
+    async with moved_to_older_server(agent), moved_to_older_server(agent, "127.0.0.4"):
+        await asyncio.sleep(CATCH_UP_S * 0.9)
+        assert (await agent.get())[:2] == (["web1", "web2"], 12)
+        await asyncio.sleep(CATCH_UP_S * 0.2)
+        assert (await agent.get())[:2] == (["web1"], 11)
+
+
+@with_agent
+async def test_server_that_stays_behind_is_followed_even_if_it_keeps_changing(agent):
+    agent.write(*(register("web", number) for number in range(1, 20)))
+    await agent.get()
+    async with moved_to_older_server(agent) as rebuilt:
+        for number in (2, 3, 4):
+            rebuilt.write(register("web", number))
+            await asyncio.sleep(CATCH_UP_S * 0.4)
+        assert await agent.get() == (["web1", "web2", "web3", "web4"], 14, 1, True)
+        rebuilt.write(deregister("web"))
+        await asyncio.sleep(0.01)
+        assert await agent.get() == (["web2", "web3", "web4"], 15, 1, True)
+        assert agent.asked == []
 
 
 @without_grpc
