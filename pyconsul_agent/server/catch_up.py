@@ -1,6 +1,6 @@
 """Lets a server apply what the cluster has committed, before it reports that something does not exist.
 
-The leader acknowledges a new token, and its followers learn of that commit about 0.1 s later. A request that uses the
+The leader acknowledges a new token, and its followers learn of that commit a moment later. A request that uses the
 token at a follower in between finds nothing. So the follower asks the leader where its log ends, and applies that much.
 """
 
