@@ -406,9 +406,6 @@ class Cache:
             except TimeoutError:
                 if not view.complete:
                     return
-                if view.is_behind:
-                    view.awaited_index = 0
-                    self._store_view(slot, view)
                 if self._clock.monotonic() - entry.used_at >= STREAM_IDLE_S:
                     self._table.drop(entry)
                     self._remove_slots([entry])
@@ -435,18 +432,27 @@ class Cache:
     async def _consume_subscription(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
         """Consume one subscription, and return whether it updated the entry.
 
+        Followers apply a change a moment after the leader. So the previous server may have sent a change that this
+        one's snapshot still lacks. Callers keep the newer reply until the change arrives here too. If the subscription
+        times out or ends first, they get the older one: the state may have been restored while there was no
+        subscription, and a blocking RPC with the higher index would not notice that.
+        """
+        try:
+            return await self._apply_events(subscriber, slot, view)
+        finally:
+            if view.is_behind and not slot.entry.gone:
+                view.awaited_index = 0
+                self._store_view(slot, view)
+
+    async def _apply_events(self, subscriber: Subscriber, slot: _FetchSlot, view: HealthView) -> bool:
+        """Subscribe, store each reply that is not behind, and return whether there was one.
+
         Raises TimeoutError if no snapshot arrives, the view stays behind, or the entry may have been unused for too
         long.
-
-        Followers apply a change a moment after the leader. So the previous server may have sent a change that this
-        one's snapshot still lacks. Callers keep the newer reply until the change arrives here too. If it does not, the
-        state was probably restored while there was no subscription.
         """
         entry = slot.entry
         has_updates = False
         catch_up_deadline: float | None = None
-        if view.is_behind:  # the previous subscription ended before it had caught up
-            view.expect_snapshot()
         async with (
             timeout(SNAPSHOT_TIMEOUT_S) as limit,
             aclosing(subscriber.subscribe(view.subscribe_request)) as messages,

@@ -63,20 +63,17 @@ class HealthView:
 
     def reset(self) -> None:
         """Clear the view, because the servers' state was replaced. The next snapshot may have any index."""
-        self.expect_snapshot()
-        self.awaited_index = 0
-
-    def expect_snapshot(self) -> None:
-        """Clear the view for another snapshot of the same state."""
-        self.awaited_index = max(self.awaited_index, self.index)
         self._rows.clear()
         self.complete = False
         self.index = 0
+        self.awaited_index = 0
 
     def apply(self, event: SubscribeEvent) -> bool:
         """Apply an event, and return whether there is a new reply. Raises DecodeError for an invalid event."""
         if event.new_snapshot_to_follow:
-            self.expect_snapshot()
+            served_index = max(self.awaited_index, self.index)
+            self.reset()
+            self.awaited_index = served_index
             return False
         if event.end_of_snapshot:
             self.complete = True

@@ -170,15 +170,14 @@ async def test_subscription_resumes_on_other_server_at_same_index(agent):
 
 
 @asynccontextmanager
-async def moved_to_older_server(agent, address="127.0.0.3"):
+async def moved_to_older_server(agent):
     """Replace the agent's server by one that has only web1, at index 11. Enter once the agent has subscribed there."""
     older = World()
     older.write(register("web"))
-    port = RPCServer(MemoryNet(address, agent.network), Clock(), agent.log, None, grpc=older.streaming.serve)
-    await port.start(address, 8300)
-    (previous,) = agent.servers
-    agent.servers[:] = [ServerAddress(address, address, 8300, "dc1")]
-    agent.streams.forget(previous)
+    port = RPCServer(MemoryNet("127.0.0.3", agent.network), Clock(), agent.log, None, grpc=older.streaming.serve)
+    await port.start("127.0.0.3", 8300)
+    agent.servers[:] = [ServerAddress("s2", "127.0.0.3", 8300, "dc1")]
+    agent.streams.forget(SERVER)
     try:
         async with asyncio.timeout(5):
             while not len(older.streaming.feeds):
@@ -206,13 +205,13 @@ async def test_lagging_server_does_not_take_callers_back(agent):
 
 
 @with_agent
-async def test_second_lagging_server_does_not_take_callers_back(agent):
+async def test_older_state_is_accepted_when_its_subscription_ends(agent):
     agent.write(register("web"), register("web", 2))
     await agent.get()
-    async with moved_to_older_server(agent), moved_to_older_server(agent, "127.0.0.4"):
-        await asyncio.sleep(CATCH_UP_S * 0.9)
+    async with moved_to_older_server(agent):
         assert (await agent.get())[:2] == (["web1", "web2"], 12)
-        await asyncio.sleep(CATCH_UP_S * 0.2)
+        agent.streams.forget(agent.servers.pop())
+        await asyncio.sleep(0.01)
         assert (await agent.get())[:2] == (["web1"], 11)
 
 
