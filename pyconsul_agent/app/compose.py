@@ -319,6 +319,9 @@ class Agent:
         await self._restart.wait_until_rejoined(self._tasks)
         await self._open_ports(options)
         self._registry.end_restart(RESTART_GRACE_S)
+        self._tasks.start(
+            self._restart.release_checks(self._registry.saved_statuses, self._registry.restart_gate), "first checks"
+        )
         self._watches.replace_watches(watches)
         self._tasks.keep_running(self._reloader.run, "reload")
         if self._config_check is not None:
@@ -477,7 +480,7 @@ class Agent:
     async def prepare_restart(self) -> None:
         """Finish with this machine's applications before `stop`, and tell the cluster that the agent will be back."""
         self._registry.begin_restart()
-        await self._restart.begin(self._registry.saved_statuses)
+        await self._restart.begin(self._registry.saved_statuses, self._registry.restart_gate)
 
     async def stop(self, *, silently: bool = False) -> None:
         """Stop all components in order and release their resources. Idempotent.

@@ -6,6 +6,7 @@ import asyncio
 import json
 from contextlib import suppress
 
+from pyconsul_agent.agent.checks.restart_gate import RestartGate
 from pyconsul_agent.agent.checks.saved_statuses import SavedStatuses
 from pyconsul_agent.agent.persist import read_boot_id
 from pyconsul_agent.app import factories
@@ -30,6 +31,8 @@ PREPARE_S = 1.5
 FINISH_DNS_S = 1.0
 REJOIN_S = 5.0
 """How long requests wait for a leader. Without one, the agent must still serve stale reads and its operator."""
+CHECKS_LEADER_WAIT_S = 5.0
+"""How long checks with a restored status wait for a leader, once the agent serves."""
 REJOIN_POLL_S = 0.02
 READ_BACKLOG_S = 0.5
 """The time to read the requests that were held."""
@@ -55,14 +58,16 @@ class PlannedRestart:
 
     # --- in the process that stops ------------------------------------------------------------------------------
 
-    async def begin(self, statuses: SavedStatuses) -> None:
+    async def begin(self, statuses: SavedStatuses, gate: RestartGate) -> None:
         """Announce the restart, finish the applications' requests, and pass their sockets on."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + RESTART_FINISH_S
         if self._options.data_dir:  # otherwise the next process is another node
             # A restored status is not saved again, so a restart right after another waits for the first results.
+            gate.open()
             first_results = poll_until(lambda: statuses.are_all_confirmed, loop.time() + PREPARE_S)
             await run_all([self._start_keeper(), self._write_record(), self._announce(), first_results])
+        gate.close()
         await self._http.finish_requests(self._sockets, deadline)
         self._sockets.pause_datagrams()
         await self._dns.finish_queries(loop.time() + FINISH_DNS_S)
@@ -153,6 +158,17 @@ class PlannedRestart:
         except OSError as error:
             self._log.warn("cannot take over from the previous process", error=str(error) or "timeout")
         self._sockets.accept_waiting((self._options.ports.http, self._options.ports.https))
+
+    async def release_checks(self, statuses: SavedStatuses, gate: RestartGate) -> None:
+        """Let the checks with a restored status run, after a brief wait for a leader. Call this when the agent serves.
+
+        This also applies after a crash.
+        """
+        try:
+            if not statuses.are_all_confirmed:
+                await self._finds_leader(asyncio.get_running_loop().time() + CHECKS_LEADER_WAIT_S)
+        finally:
+            gate.open()
 
     def _reserve_ports(self) -> None:
         def addresses(hosts: tuple[str, ...], port: int) -> list[Address]:
