@@ -86,12 +86,15 @@ def _continued_status(check: CheckType, origin: Origin, running: RunningCheck, n
     if check.ttl <= 0:
         return CheckStatus(current.status, current.output)
     ttl_s = seconds(check.ttl)
-    is_repeated_request = origin in (Origin.REQUEST, Origin.STATUS_REQUEST) and check == running.definition
+    is_request = origin in (Origin.REQUEST, Origin.STATUS_REQUEST)
+    is_heartbeat_request = is_request and ttl_s <= HEARTBEAT_TTL_S_MAX
     if current.report is None:
         # Some programs never report, and repeat their registration instead.
-        return replace(current, age_s=0.0) if is_repeated_request else current
-    if is_repeated_request and ttl_s <= HEARTBEAT_TTL_S_MAX:
-        # The program has restarted, and counts the time to its first heartbeat from now.
+        is_repeated_request = is_request and check == running.definition
+        return replace(current, age_s=0.0) if is_heartbeat_request or is_repeated_request else current
+    if is_heartbeat_request:
+        # The program has restarted, and counts the time to its first heartbeat from now. Its definition may differ even
+        # without an edit: go-zero registers each check twice, first in its service and then under another name.
         renewed_report = replace(current.report, reported=int(now_unix))
         return replace(current, age_s=0.0, report=_with_ttl(renewed_report, ttl_s))
     return replace(current, report=_with_ttl(current.report, ttl_s))

@@ -59,8 +59,13 @@ async def expiry_time(api):
     return asyncio.get_running_loop().time()
 
 
-@pytest.mark.parametrize("source", ["check", "service", "file", "service in a file"])
-@pytest.mark.parametrize(("ttl_s", "stop_s"), [(15, None), (601, 35)])
+@pytest.mark.parametrize(
+    ("source", "ttl_s", "stop_s"),
+    [
+        *((source, 15, None) for source in ("file", "service in a file")),
+        *((source, 601, 35) for source in ("check", "service", "file", "service in a file")),
+    ],
+)
 def test_report_lasts_for_the_new_ttl_from_its_own_time(source, ttl_s, stop_s):
     async def scenario(api):
         await define(api, source, ttl="30s")
@@ -184,13 +189,47 @@ def test_unchanged_definition_renews_only_a_heartbeat_and_only_over_http(source,
     with_agent(scenario)
 
 
+@pytest.mark.parametrize(
+    ("source", "fields", "has_reported", "expires_at_s"),
+    [
+        ("check", {"ttl": "30s", "ServiceID": "web", "name": "other", "id": "job"}, True, 50),
+        ("service", {"ttl": "15s"}, True, 35),
+        ("service", {"ttl": "600s"}, True, 620),
+        ("service", {"ttl": "30s", "notes": "new"}, False, 50),
+        ("service", {"ttl": "601s"}, False, 601),
+    ],
+)
+def test_changed_registration_renews_only_a_heartbeat(source, fields, has_reported, expires_at_s):
+    async def scenario(api):
+        await define(api, "service", ttl="30s", status="passing")
+        started_at = await report(api) if has_reported else asyncio.get_running_loop().time()
+        await asyncio.sleep(20)
+        await define(api, source, status="passing", **fields)
+        assert await expiry_time(api) - started_at == pytest.approx(expires_at_s, abs=0.7)
+
+    with_agent(scenario)
+
+
+def test_report_that_a_changed_registration_has_renewed_survives_a_restart():
+    async def scenario(api):
+        await define(api, "service", ttl="30s")
+        await report(api)
+        await asyncio.sleep(20)
+        await define(api, "service", ttl="30s", notes="new")
+        await restart(api, after_s=20)
+        assert status(api) == "passing"
+
+    with_agent(scenario)
+
+
+@pytest.mark.parametrize("new_ttl", ["30s", "40s"])
 @pytest.mark.parametrize(("verb", "wait_s"), [("pass", 31), ("fail", 1)])
-def test_expired_or_failed_heartbeat_is_not_revived(verb, wait_s):
+def test_expired_or_failed_heartbeat_is_not_revived(verb, wait_s, new_ttl):
     async def scenario(api):
         await define(api, "service", ttl="30s", status="passing")
         await api.ok(f"PUT /v1/agent/check/{verb}/job")
         await asyncio.sleep(wait_s)
-        await define(api, "service", ttl="30s", status="passing")
+        await define(api, "service", ttl=new_ttl, status="passing")
         assert status(api) == "critical"
         await restart(api, is_planned=True)
         assert status(api) == "critical"
