@@ -784,8 +784,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "certificate-expiring": Kind(
         severity=WARNING,
-        when="the agent's certificate expires within 28 days ([less for a short-lived one](../guides/tls.md)), "
-        "or `auto_encrypt` should already have renewed it",
+        when="the agent's certificate has less than 28 days and a quarter of its lifetime left "
+        "([less for one of up to 8 days](../guides/tls.md)), or `auto_encrypt` should already have renewed it",
         action=_NEW_CERTIFICATE_ADVICE,
         enrolled_action=_RENEWAL_ADVICE,
     ),

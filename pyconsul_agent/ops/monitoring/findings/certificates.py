@@ -15,6 +15,8 @@ from pyconsul_agent.structs.observations import Lifetime
 
 DAY_S = 86_400.0
 EXPIRY_WARNING_DAYS = 28
+EXPIRY_WARNING_FRACTION = 0.25
+"""Most programs renew a certificate while a third or more of its lifetime remains."""
 RENEWAL_OVERDUE_FRACTION = 0.09
 """The fraction of its lifetime remaining at which an `auto_encrypt` certificate should have been renewed."""
 SHORT_LIFETIME_S_MAX = 8 * DAY_S
@@ -173,9 +175,7 @@ def _file_warning_period_s(certificate: Certificate) -> float:
     lifetime_s = certificate.ends - certificate.begins
     if lifetime_s <= SHORT_LIFETIME_S_MAX:
         return SHORT_LIVED_OVERDUE_FRACTION * lifetime_s
-    if lifetime_s // DAY_S <= EXPIRY_WARNING_DAYS:  # the usual period would begin on its first day
-        return lifetime_s / 4
-    return EXPIRY_WARNING_DAYS * DAY_S
+    return min(EXPIRY_WARNING_FRACTION * lifetime_s, EXPIRY_WARNING_DAYS * DAY_S)
 
 
 def _forbidden_names(material: TLSMaterial) -> list[str]:

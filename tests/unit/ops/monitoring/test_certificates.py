@@ -50,7 +50,20 @@ def test_expiry_warning_starts_weeks_ahead(after, level, words):
 
 
 @pytest.mark.parametrize(
-    ("lifetime_days", "quiet_day", "warning_day"), [(1, 0.95, 0.97), (7, 6.65, 6.8), (28, 20, 22), (90, 61, 63)]
+    ("lifetime_days", "quiet_day", "warning_day"),
+    [
+        (1, 0.95, 0.97),
+        (7, 6.65, 6.8),
+        (8, 7.6, 7.7),
+        (9, 6.7, 6.8),
+        (28, 20, 22),
+        (30, 22.4, 22.6),
+        (32, 23.9, 24.1),
+        (45, 33.7, 33.8),
+        (90, 67.4, 67.6),
+        (112, 83.9, 84.1),
+        (365, 336.9, 337.1),
+    ],
 )
 def test_warning_period_suits_the_lifetime(lifetime_days, quiet_day, warning_day):
     certificate = CA.sign("client", valid=(DAY * 0, DAY * lifetime_days))
