@@ -151,8 +151,18 @@ def test_handshake_times_out(mine, begun):
         assert [pairs["error"] for _, pairs in warnings] == ["TLS handshake timed out"] * bool(mine.now.https)
 
 
-@pytest.mark.parametrize(("is_separate", "admitted", "plain_status"), [(True, 5, b"200"), (False, 2, b"429")])
-def test_https_connections_can_have_their_own_limit(monkeypatch, is_separate, admitted, plain_status):
+@pytest.mark.parametrize(
+    ("limit", "is_separate", "admitted", "plain_status"),
+    [
+        pytest.param(2, True, 5, b"200", id="not set"),
+        pytest.param(1, False, 1, b"429", id="lowered"),
+        pytest.param(2, False, 2, b"429", id="set to the default"),
+        pytest.param(3, False, 5, b"200", id="raised"),
+        pytest.param(6, False, 6, b"200", id="raised above the default for HTTPS"),
+    ],
+)
+def test_https_connections_can_have_their_own_limit(monkeypatch, limit, is_separate, admitted, plain_status):
+    monkeypatch.setattr(transport, "CONNECTIONS_PER_CLIENT_MAX", 2)
     monkeypatch.setattr(transport, "HTTPS_CONNECTIONS_PER_CLIENT_MAX", 5)  # real handshakes are slow
     writers = []
 
@@ -176,7 +186,7 @@ def test_https_connections_can_have_their_own_limit(monkeypatch, is_separate, ad
         for writer in writers:
             writer.transport.abort()
 
-    with_https(make_agent_tls(), scenario, connections_per_client=2, counts_https_separately=is_separate)
+    with_https(make_agent_tls(), scenario, connections_per_client=limit, counts_https_separately=is_separate)
 
 
 @pytest.mark.gate

@@ -194,9 +194,12 @@ class HTTPServer:
 
     def _quota(self, client: str, is_https: bool) -> tuple[str | None, int]:
         """Return the key under which a client's connection is counted, and the limit for that key."""
-        if is_https and self.counts_https_separately:
-            return f"https://{client}", HTTPS_CONNECTIONS_PER_CLIENT_MAX
-        return client, self._clients.per_peer_max
+        limit = self._clients.per_peer_max
+        # An operator who raises the limit wants more connections, so HTTPS must not lose the default's own quota.
+        is_raised = limit > CONNECTIONS_PER_CLIENT_MAX
+        if is_https and (self.counts_https_separately or is_raised):
+            return f"https://{client}", max(limit, HTTPS_CONNECTIONS_PER_CLIENT_MAX)
+        return client, limit
 
     @property
     def is_refusing(self) -> bool:
