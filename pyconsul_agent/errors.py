@@ -444,6 +444,10 @@ class DialRefused(DialError):
     """The connection was refused because nothing is listening on the peer's port."""
 
 
+class SourceUnavailable(DialError):
+    """This machine cannot send from the requested source address, usually because it no longer has that address."""
+
+
 class ConnectionLost(NetError):
     """The peer closed or reset the connection during an operation."""
 

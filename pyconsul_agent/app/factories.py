@@ -165,7 +165,7 @@ def make_auto_encrypt(
     """Create the `auto_encrypt` client, which obtains a certificate from the servers."""
     from pyconsul_agent.client.auto_encrypt import AutoEncrypt
 
-    dialer = ServerDialer(env.net, tls=tls, datacenter=options.datacenter)
+    dialer = ServerDialer(env.net, local_host=options.resolved.bind, tls=tls, datacenter=options.datacenter)
     cert_request = certificate_request(options)
     logger = log.named("auto_config")
     return AutoEncrypt(

@@ -200,7 +200,8 @@ def _reset_for_restored_cluster(data_dir: str, env: Env, log: Log) -> None:
 
 def create_enrollment_client(options: Options, env: Env, key: issuing.Key) -> EnrollmentClient:
     """Create the client with which this machine sends enrollment requests."""
-    return EnrollmentClient(env.net, env.clock, key, f"server.{options.datacenter}.{options.domain.strip('.')}")
+    server_name = f"server.{options.datacenter}.{options.domain.strip('.')}"
+    return EnrollmentClient(env.net, env.clock, key, server_name, bind_host=options.resolved.bind)
 
 
 def configured_seeds(options: Options, env: Env, resolve_addresses: ResolveAddresses) -> Seeds:

@@ -175,6 +175,7 @@ def _member_options(options: Options, node_id: str) -> dict[str, Any]:
         "datacenter": options.datacenter,
         "data_dir": options.data_dir,
         "build": options.presented.build,
+        "bind": options.resolved.bind,
         "serf_lan_bind": options.resolved.serf_lan_bind,
         "advertise": options.resolved.advertise,
         "lan_port": options.ports.serf_lan,
@@ -198,7 +199,6 @@ def server_config(options: Options, node_id: str) -> ServerConfig:
     return ServerConfig(
         **_member_options(options, node_id),
         presented=options.presented,
-        bind=addresses.bind,
         serf_wan_bind=addresses.serf_wan_bind,
         advertise_wan=addresses.advertise_wan,
         rpc_port=options.ports.server,

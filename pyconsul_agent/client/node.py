@@ -76,7 +76,7 @@ class ClientNode(LanMember):
     ) -> None:
         self._config = config
         self._clock = env.clock
-        self._dialer = ServerDialer(env.net, tls=tls, datacenter=config.datacenter)
+        self._dialer = ServerDialer(env.net, local_host=config.bind, tls=tls, datacenter=config.datacenter)
         self._log = log
         self._listeners = listeners
         meters = meters or Instruments()

@@ -93,7 +93,7 @@ class Net(Protocol):
         tls: ssl.SSLContext | None = None,
         server_name: str | None = None,
     ) -> tuple[asyncio.Transport, ProtocolT]:
-        """Dial TCP (no-delay and keep-alive on). Raises DialRefused, NetTimeout or DialError."""
+        """Dial TCP (no-delay and keep-alive on). Raises DialRefused, SourceUnavailable, NetTimeout or DialError."""
 
     async def datagrams(
         self,

@@ -11,7 +11,7 @@ import os
 import re
 import ssl
 
-from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
+from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout, SourceUnavailable
 
 WINSOCK_TEXTS = {
     10013: "permission denied",
@@ -59,6 +59,15 @@ def dial_failure(network: str, address: str, error: OSError, *, step: str = "con
     if error.errno == errno.ETIMEDOUT:
         return NetTimeout(text)
     return DialError(text)
+
+
+def source_failure(address: str, error: OSError, *, step: str) -> NetError:
+    """Return the error of a TCP dial from a chosen source address: SourceUnavailable, or that of `dial_failure`."""
+    failure = dial_failure("tcp", address, error, step=step)
+    # With `ip_nonlocal_bind`, Linux binds an address that the machine lacks, and only then finds no route from it.
+    if step == "bind" or (step == "connect" and error.errno == errno.ENETUNREACH):
+        return SourceUnavailable(str(failure))
+    return failure
 
 
 UNTRUSTED_VERIFY_CODES = {2, 18, 19, 20, 21}

@@ -43,7 +43,6 @@ class ServerConfig(MemberConfig, kw_only=True):
 
     presented: Presented = REFERENCE
 
-    bind: str
     serf_wan_bind: str
     advertise_wan: str
     rpc_port: int = 8300
@@ -114,11 +113,6 @@ class ServerConfig(MemberConfig, kw_only=True):
     def is_primary(self) -> bool:
         """Whether config entries are written in this datacenter."""
         return self.primary_datacenter in ("", self.datacenter)
-
-    @property
-    def source_host(self) -> str | None:
-        """The source address for outgoing connections: the bind address, or None if that is a wildcard."""
-        return None if self.bind in ("0.0.0.0", "::") else self.bind  # noqa: S104
 
     @property
     def raft_server(self) -> Server:

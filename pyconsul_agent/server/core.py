@@ -87,7 +87,7 @@ def make_core(
         on_restored=env.memory.make_room,
     )
     directory = ServerDirectory(config.datacenter, config.node_name)
-    dialer = ServerDialer(env.net, local_host=config.source_host, tls=tls, datacenter=config.datacenter)
+    dialer = ServerDialer(env.net, local_host=config.bind, tls=tls, datacenter=config.datacenter)
     lan, wan = make_pools(config, env, log, meters.gossip)
     raft = RaftNode(
         config=_raft_config(config, env),

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from pyconsul_agent.env.base import Address, Datagrams, Listener
-from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
+from pyconsul_agent.env.net_errors import dial_failure, listen_failure, source_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError
 from pyconsul_agent.hostport import endpoint
@@ -60,7 +60,7 @@ class SimNet:
             route = f"{endpoint(local_host, 0)}->{route}"
         local_ip = local_host or self._host.source_ip(host)
         if not self._host.owns(local_ip):
-            raise dial_failure("tcp", route, OSError(errno.EADDRNOTAVAIL, ""), step="bind")
+            raise source_failure(route, OSError(errno.EADDRNOTAVAIL, ""), step="bind")
         client = SimTransport(self._network, self._host, (local_ip, self._host.ephemeral_port()), (host, port))
         outcome: asyncio.Future[None] = self._network.loop.create_future()
         try:

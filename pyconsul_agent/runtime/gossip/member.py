@@ -30,6 +30,7 @@ class MemberConfig(Record, kw_only=True):
     datacenter: str
     data_dir: str
     build: str
+    bind: str
     serf_lan_bind: str
     advertise: str
     lan_port: int = 8301

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Net, open_stream
+from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Net
 from pyconsul_agent.env.net_errors import dial_failure, tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls import AgentTLS
@@ -15,6 +15,7 @@ from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.runtime.rpc.source_address import open_server_stream
 from pyconsul_agent.wire.netrpc import FirstByte
 
 DIAL_TIMEOUT_S = 10.0
@@ -24,7 +25,7 @@ REFUSAL_WAIT_S = 0.5
 class ServerDialer:
     """Opens one agent's connections to servers, with or without TLS according to the current settings.
 
-    `datacenter` is the agent's own. `local_host` is the source address, or None for any.
+    `datacenter` is the agent's own. `local_host` is its bind address, which `source_address` may choose to dial from.
     """
 
     def __init__(
@@ -49,7 +50,7 @@ class ServerDialer:
 
         `datacenter` is the server's, if it differs. TLS_INSECURE is net/rpc for an agent that has no certificate yet.
         """
-        streams = await open_stream(self._net, host, port, local_host=self._local_host, timeout_s=timeout_s, kind=kind)
+        streams = await open_server_stream(self._net, self._local_host, host, port, timeout_s=timeout_s, kind=kind)
         tls_contexts = self._tls.now
         if tls_contexts.rpc_calls is not None:
             first_byte = FirstByte.TLS_INSECURE if protocol == FirstByte.TLS_INSECURE else FirstByte.TLS

@@ -16,6 +16,7 @@ from pyconsul_agent.sim.certificates import TLS_FILES, TLS_SETTINGS, enable_tls
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, active, builtin
+from tests.sim.source_address_support import record_sources
 from tests.support.acl_cluster import API, ROOT, rule, simulate
 
 
@@ -165,5 +166,17 @@ def test_first_certificate_uses_cloud_auto_join():
 
         _, client = await started(site, cloud=cloud)
         assert await client.ok("PUT /v1/kv/x", "1")
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_certificate_is_requested_from_the_bind_address(monkeypatch):
+    sources = record_sources(monkeypatch)
+
+    async def scenario(site):
+        server, client = await started(site)
+        assert client.node.started
+        assert sources[8300] - {server.node.ip} == {client.node.ip}
 
     simulate(scenario)

@@ -16,7 +16,7 @@ from pyconsul_agent.env.base import open_stream, peer_address, serve_streams
 from pyconsul_agent.env.interfaces import default_route_interface
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure
 from pyconsul_agent.env.real import RealFiles, real_env
-from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
+from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout, SourceUnavailable
 from tests.support.addresses import worker_ip
 from tests.support.loops import run_async
 from tests.support.platforms import needs_loopback_addresses, needs_proc
@@ -153,7 +153,7 @@ def test_dial_refusal_timeout_and_bind_failure_raise_distinct_errors(uvloop):
             finally:
                 for filler in fillers:
                     filler.close()
-        with pytest.raises(DialError, match=r"^dial tcp 192.0.2.1:0->127.0.0.1:1: bind: cannot assign"):
+        with pytest.raises(SourceUnavailable, match=r"^dial tcp 192.0.2.1:0->127.0.0.1:1: bind: cannot assign"):
             await open_stream(env.net, LOCAL, 1, local_host="192.0.2.1")
 
     with_env(test, uvloop=uvloop)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 
 from pyconsul_agent.config.enrolled import stored_identity
+from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, NoLeader, RPCError
@@ -44,7 +45,10 @@ class RecoveryOperation:
         self._trust = trust = identity.grant.trust
         self._now = env.clock.monotonic
         key = load_machine_key(env.files, data_dir, make=False)
-        self._enrollment_client = EnrollmentClient(env.net, env.clock, key, f"server.{trust.datacenter}.{trust.domain}")
+        address = stored_address(env.files, data_dir)
+        bind_host = address.ip if address is not None and address.is_bound else None
+        server_name = f"server.{trust.datacenter}.{trust.domain}"
+        self._enrollment_client = EnrollmentClient(env.net, env.clock, key, server_name, bind_host=bind_host)
 
     async def survey(self, stopped: ServerReport | None = None) -> Plan:
         """Ask every known server, and return the plan. `stopped` describes the local server if it is not running.

@@ -9,13 +9,14 @@ from contextlib import asynccontextmanager
 from typing import TypeVar
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.base import Clock, Net, open_stream
+from pyconsul_agent.env.base import Clock, Net
 from pyconsul_agent.env.net_errors import tls_reason
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, UnknownMethod, received_error
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.record import Record, replace
+from pyconsul_agent.runtime.rpc.source_address import open_server_stream
 from pyconsul_agent.structs.enrollment import FORMAT_VERSION, GRANT, GREET, GrantReply, GrantRequest, Greeting, Trust
 from pyconsul_agent.structs.methods import Empty, Method
 from pyconsul_agent.structs.recovery import RECOVER, RecoveryRequest, ServerReport
@@ -71,8 +72,11 @@ class ServerGreeting(Record):
 class EnrollmentClient:
     """Makes enrollment requests. `server_name` is the name that a server's certificate must have."""
 
-    def __init__(self, net: Net, clock: Clock, key: issuing.Key, server_name: str) -> None:
+    def __init__(
+        self, net: Net, clock: Clock, key: issuing.Key, server_name: str, *, bind_host: str | None = None
+    ) -> None:
         self._net = net
+        self._bind_host = bind_host
         self._clock = clock
         self._key = key
         self._server_name = server_name
@@ -148,7 +152,7 @@ class EnrollmentClient:
         self, host: str, port: int, trusted_fingerprints: Collection[str], pinned_fingerprints: Collection[str]
     ) -> AsyncIterator[tuple[tuple[asyncio.StreamReader, asyncio.StreamWriter], ServerGreeting]]:
         """Connect to a server, read its greeting and verify it. I/O errors are raised as NetError."""
-        reader, writer = await open_stream(self._net, host, port, timeout_s=GREETING_TIMEOUT_S)
+        reader, writer = await open_server_stream(self._net, self._bind_host, host, port, timeout_s=GREETING_TIMEOUT_S)
         try:
             async with timeout(GREETING_TIMEOUT_S):
                 writer.write(bytes([FirstByte.TLS_INSECURE]))
