@@ -36,6 +36,18 @@ with open("events", "a") as events:
     print("app-signaled-twice" if name == "app" and len(signals) > 1 else name, file=events)
 """
 """Stands in for an agent, a job or an application. The last takes longer to stop than the init waits for a script."""
+WORKER = """
+import os, signal, subprocess, sys
+
+for handled in sys.argv[1:]:
+    signal.signal(signal.Signals["SIG" + handled], lambda *_: open("stopping", "w").close())
+job = subprocess.Popen([os.environ["SHELL"], "inner"])
+open("worker.ready", "w").close()
+job.wait()
+with open("events", "a") as events:
+    print("worker", file=events)
+"""
+"""Runs the inner script as a job, and lets it finish after one of the given signals."""
 
 
 class Shape(NamedTuple):
@@ -57,6 +69,8 @@ JOB_LOOP = "while :; do run job; sleep 600; done"
 NOTE_AND_EXIT = "echo trap >>events; exit"
 LAUNCHER = f"& app=$!; trap 'kill $app; wait $app; {NOTE_AND_EXIT}' TERM INT; wait"
 ONLY_WAIT = "& trap 'wait; exit 0' TERM; wait"
+SHELL_JOB = "until [ -e stopping ]; do sleep 0.1; done; sleep 1.6 && echo job >>events"
+CLEAN_UP = "sleep 0.3 && echo cleaned >>events"
 SHAPES = {
     "no trap": Shape(AGENT + "wait", "agent", exit_code=143),
     "no trap, tee": Shape("consul agent | tee log; exit", "agent", exit_code=143),
@@ -89,6 +103,24 @@ SHAPES = {
     "launcher with a slow trap": Shape(NESTED, "trap agent", f"trap 'sleep 2 && {NOTE_AND_EXIT}' TERM; sleep 600"),
     "launcher that only waits": Shape("trap 'exit 0' TERM; $SHELL inner; exit 1", "agent", f"consul agent {ONLY_WAIT}"),
     "launcher of a program that handles QUIT": Shape(NESTED, "app agent", "run app QUIT & trap 'kill $!' TERM; wait"),
+    "worker with a shell job": Shape(f"worker INT TERM {ORDERED_TRAP} wait", "job worker agent", SHELL_JOB),
+    "worker with a nested shell job": Shape(
+        f"worker INT TERM {ORDERED_TRAP} wait", "job worker agent", f"$SHELL -c '{SHELL_JOB}'; exit"
+    ),
+    "worker that is stopped with INT": Shape(
+        f"worker INT {ORDERED_TRAP.replace('kill $app', 'kill -INT $app')} wait", "job worker agent", SHELL_JOB
+    ),
+    "foreground worker whose job has a trap": Shape(
+        TRAP + "worker INT TERM; exit 1", "job worker agent", f"trap '{NOTE_AND_EXIT}' TERM; {SHELL_JOB}"
+    ),
+    "nested clean-up": Shape(NESTED, "app cleaned agent", f"run app; {CLEAN_UP}"),
+    "nested clean-up on exit": Shape(NESTED, "app cleaned agent", f"trap '{CLEAN_UP}' EXIT; run app"),
+    "slow nested clean-up in a trap": Shape(
+        NESTED, "app cleaned agent", f"run app & trap 'kill $!; wait; sleep 1.5; {CLEAN_UP}; exit' TERM; wait"
+    ),
+    "clean-up in a trap, after a plain command": Shape(
+        NESTED, "cleaned agent", f"trap '{CLEAN_UP}; exit' TERM; sleep 600"
+    ),
 }
 SHAPES_OF_SH = {
     "ordered trap, program that handles QUIT": Shape(f"run app QUIT {ORDERED_TRAP} wait", "app agent"),
@@ -107,13 +139,15 @@ TABLE = [
 def stop_script(directory, shell, shape):
     """Start a script under the init, stop it as Docker does, and return the exit code and the events."""
     (directory / shell).symlink_to(program("busybox" if shell == "sh" else shell))
-    for name in ("consul", "run"):
-        (directory / name).write_text(f"#!{sys.executable} -IS{PROGRAM}")
+    for name, source in (("consul", PROGRAM), ("run", PROGRAM), ("worker", WORKER)):
+        (directory / name).write_text(f"#!{sys.executable} -IS{source}")
         (directory / name).chmod(0o755)
     (directory / "inner").write_text(shape.inner)
     (directory / "events").touch()
     environ = {"PATH": f"{directory}:{os.defpath}", "SHELL": shell}
     names = ["agent", *(name for name in ("app", "job") if f"run {name}" in shape.script + shape.inner)]
+    if "worker" in shape.script:
+        names.append("worker")
     # Tests that were started with `&` would pass on their ignored signals.
     command = ["env", "--default-signal", sys.executable, "-IS", INIT, "--script", shell, "-c", shape.script]
     with subprocess.Popen(command, cwd=directory, env=environ, start_new_session=True) as init:
