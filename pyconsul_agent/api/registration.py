@@ -260,6 +260,8 @@ class _RegistrationBase:
         timeout_s = min(self._interval_s, REQUEST_TIMEOUT_S)
         while True:
             await self._wait_for_renewal(caller)
+            if self._workers is not None:
+                self._workers.keep_files()
             try:
                 # The agent writes the entry to the catalog with the token of its registration, which may expire.
                 if self._is_failing or self._last_credentials != self._connection_headers():

@@ -23,6 +23,7 @@ from pyconsul_agent.api.deployment import NOTE_SUFFIX, Deployment, namespace
 from pyconsul_agent.api.gunicorn_master import find_master, uptime_s
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
+from pyconsul_agent.env.temporary import mark_as_used
 
 try:
     import fcntl
@@ -190,6 +191,12 @@ class Workers:
                 error,
             )
             return False
+
+    def keep_files(self) -> None:
+        """Keep the lock file and the note from being deleted as unused. Watches rewrite the instance tables anyway."""
+        if self._held is not None:
+            mark_as_used(self._path)
+            mark_as_used(self._path + NOTE_SUFFIX)
 
     def _clear_if_unused(self) -> None:
         """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import itertools
 import ssl
-import tempfile
 from collections.abc import Sequence
+from contextlib import ExitStack
 from typing import Any, Self
 
 import aiohttp
@@ -18,6 +18,7 @@ from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
 from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.resolver import ServiceConnector, ServiceResolver
+from pyconsul_agent.env.temporary import locked_temporary_directory
 from pyconsul_agent.wire.spiffe import Identity
 
 
@@ -32,7 +33,8 @@ class ServiceTLS:
         self._directory = directory
         self._credentials = Credentials(caller, service)
         self._listeners = Listeners()
-        self._folder: tempfile.TemporaryDirectory[str] | None = None
+        self._folder = ""
+        self._folder_cleanup = ExitStack()
         self._path_counter = itertools.count()
 
     async def __aenter__(self) -> Self:
@@ -40,12 +42,12 @@ class ServiceTLS:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        directory, self._folder = self._folder, None
+        self._folder = ""
+        folder_cleanup = self._folder_cleanup.pop_all()
         try:
             await self._listeners.close()
         finally:
-            if directory is not None:
-                directory.cleanup()
+            folder_cleanup.close()
             await self._credentials.stop()
 
     @property
@@ -111,8 +113,9 @@ class ServiceTLS:
         return f"unix:{path}"
 
     def _private_path(self) -> str:
-        self._folder = self._folder or tempfile.TemporaryDirectory(prefix="pyconsul-")  # its mode is 0700
-        return f"{self._folder.name}/{next(self._path_counter)}"
+        if not self._folder:
+            self._folder = self._folder_cleanup.enter_context(locked_temporary_directory("pyconsul-"))
+        return f"{self._folder}/{next(self._path_counter)}"
 
 
 class _MutualTLSConnector(ServiceConnector):

@@ -21,6 +21,7 @@ from pyconsul_agent.proxy import running
 from pyconsul_agent.proxy.config import ProxyConfig, from_registration
 from pyconsul_agent.proxy.running import Proxy
 from tests.support.addresses import worker_ip
+from tests.support.file_locks import is_locked
 from tests.support.mesh import (
     PATIENCE_S,
     ScriptedAgent,
@@ -161,6 +162,7 @@ def test_sync_api_relays_through_private_unix_sockets(consul):
     with sync.tls("db", url=consul.url) as db, sync.tls("web", url=consul.url) as web:
         path = db.inbound(HOST, 8443).removeprefix("unix:")
         assert Path(path).parent.stat().st_mode & 0o777 == 0o700
+        assert is_locked(Path(path).parent)  # against systemd-tmpfiles
         with socket.create_server(path, family=socket.AF_UNIX) as server, socket.socket(socket.AF_UNIX) as client:
             server.settimeout(PATIENCE_S)
             client.connect(web.outbound("db").removeprefix("unix:"))

@@ -15,6 +15,7 @@ from flask import Flask
 from pyconsul_agent import Check, ConsulError, WebService, sync
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
+from tests.support.waiting import eventually
 
 
 async def test_service_registers_for_each_lifespan(consul, consul_env):
@@ -62,6 +63,19 @@ async def test_dropped_check_stays_if_another_service_has_taken_it(consul, tmp_p
     async with old.lifespan(), other.lifespan(), new.lifespan():
         assert set(await new.consul.agent.checks()) == {"service:web", "service:other", "moved"}
     assert not list(tmp_path.glob("*.lock*"))
+
+
+@pytest.mark.parametrize("is_agent_down", [False, True])
+async def test_renewals_keep_the_shared_files_from_looking_unused(consul, tmp_path, monkeypatch, is_agent_down):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    async with WebService("web", url=consul.url, ttl=0.15).lifespan():
+        files = list(tmp_path.glob("*.lock*"))
+        assert sorted(file.suffix for file in files) == [".lock", ".registration"]
+        if is_agent_down:
+            await consul.kill()
+        for file in files:
+            os.utime(file, (0, 0))
+        await eventually(lambda: all(file.stat().st_mtime > 0 for file in files), "the files are marked")
 
 
 async def test_service_runs_without_temp_directory_but_cannot_detect_other_workers(
