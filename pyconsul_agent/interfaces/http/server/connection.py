@@ -207,7 +207,10 @@ class Connection(TimedProtocol):
         """
         self._cancel_timers()
         if self._transport is not None:
-            if answer and self._writable and not isinstance(self._in_progress, Response):
+            # The job of a route that outlives its sender can remain after the transport has closed. uvloop raises an
+            # error for a write to that transport, which would keep the server from ending its other connections.
+            can_write = self._writable and not self._transport.is_closing()
+            if answer and can_write and not isinstance(self._in_progress, Response):
                 if self._busy:
                     self._transport.write(answer)
                 # An idle connection may have got its response a moment ago, when the agent stopped its RPC calls. A
