@@ -29,6 +29,7 @@ from pyconsul_agent.structs.txn import (
     TxnServiceOp,
     TxnSessionOp,
 )
+from pyconsul_agent.wire.go.gotypes import quote
 
 GET_OR_EMPTY = "get-or-empty"
 
@@ -96,8 +97,8 @@ def _apply_other_op(txn: Txn, op: TxnOp) -> list[TxnResult]:
 # --- keys -----------------------------------------------------------------------------------------------------
 
 
-def _text(key: bytes) -> str:
-    return key.decode("utf-8", "surrogateescape")
+def _quoted(key: bytes) -> str:
+    return quote(key.decode("utf-8", "surrogateescape"))
 
 
 def _apply_kv_op(txn: Txn, op: TxnKVOp) -> list[DirEntry]:
@@ -124,44 +125,44 @@ def _kv_delete_tree(txn: Txn, entry: DirEntry) -> None:
 
 def _kv_delete_cas(txn: Txn, entry: DirEntry) -> None:
     if not kv.compare_and_delete(txn, entry.key, entry.modify_index):
-        raise _StaleIndex(f'failed to delete key "{_text(entry.key)}", index is stale')
+        raise _StaleIndex(f"failed to delete key {_quoted(entry.key)}, index is stale")
 
 
 def _kv_cas(txn: Txn, entry: DirEntry) -> DirEntry:
     row = kv.compare_and_set(txn, entry)
     if row is None:
-        raise _StaleIndex(f'failed to set key "{_text(entry.key)}", index is stale')
+        raise _StaleIndex(f"failed to set key {_quoted(entry.key)}, index is stale")
     return row
 
 
 def _kv_lock(txn: Txn, entry: DirEntry) -> DirEntry:
     row = kv.lock(txn, entry)
     if row is None:
-        raise RPCError(f'failed to lock key "{_text(entry.key)}", lock is already held')
+        raise RPCError(f"failed to lock key {_quoted(entry.key)}, lock is already held")
     return row
 
 
 def _kv_unlock(txn: Txn, entry: DirEntry) -> DirEntry:
     row = kv.unlock(txn, entry)
     if row is None:
-        raise RPCError(f'failed to unlock key "{_text(entry.key)}", lock isn\'t held, or is held by another session')
+        raise RPCError(f"failed to unlock key {_quoted(entry.key)}, lock isn't held, or is held by another session")
     return row
 
 
 def _kv_get(txn: Txn, entry: DirEntry) -> DirEntry:
     row = txn.tables.kvs.get(entry.key)
     if row is None:
-        raise RPCError(f'key "{_text(entry.key)}" doesn\'t exist')
+        raise RPCError(f"key {_quoted(entry.key)} doesn't exist")
     return row
 
 
 def _kv_check_session(txn: Txn, entry: DirEntry) -> DirEntry:
     row = txn.tables.kvs.get(entry.key)
     if row is None:
-        raise RPCError(f'failed to check session, key "{_text(entry.key)}" doesn\'t exist')
+        raise RPCError(f"failed to check session, key {_quoted(entry.key)} doesn't exist")
     if row.session != entry.session:
         raise RPCError(
-            f'failed session check for key "{_text(entry.key)}", current session "{row.session}" != "{entry.session}"'
+            f'failed session check for key {_quoted(entry.key)}, current session "{row.session}" != "{entry.session}"'
         )
     return row
 
@@ -169,10 +170,10 @@ def _kv_check_session(txn: Txn, entry: DirEntry) -> DirEntry:
 def _kv_check_index(txn: Txn, entry: DirEntry) -> DirEntry:
     row = txn.tables.kvs.get(entry.key)
     if row is None:
-        raise RPCError(f'failed to check index, key "{_text(entry.key)}" doesn\'t exist')
+        raise RPCError(f"failed to check index, key {_quoted(entry.key)} doesn't exist")
     if row.modify_index != entry.modify_index:
         raise RPCError(
-            f'failed index check for key "{_text(entry.key)}", '
+            f"failed index check for key {_quoted(entry.key)}, "
             f"current modify index {row.modify_index} != {entry.modify_index}"
         )
     return row
@@ -180,7 +181,7 @@ def _kv_check_index(txn: Txn, entry: DirEntry) -> DirEntry:
 
 def _kv_check_not_exists(txn: Txn, entry: DirEntry) -> None:
     if txn.tables.kvs.get(entry.key) is not None:
-        raise RPCError(f'key "{_text(entry.key)}" exists')
+        raise RPCError(f"key {_quoted(entry.key)} exists")
 
 
 _KV_VERBS: dict[str, Callable[[Txn, DirEntry], DirEntry | None]] = {
@@ -217,17 +218,17 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
     if op.verb == "get":
         node = registration.find_node(txn, op.node)
         if node is None:
-            raise RPCError(f'node "{name}" doesn\'t exist')
+            raise RPCError(f"node {quote(name)} doesn't exist")
         return [node]
     if op.verb in ("set", "cas"):
         if op.verb == "cas" and _is_cas_stale(stored_index, cas_index):
-            raise _StaleIndex(f'failed to set node "{name}", index is stale')
+            raise _StaleIndex(f"failed to set node {quote(name)}, index is stale")
         registration.put_node(txn, op.node)
         node = registration.find_node(txn, op.node)
         return [node] if node else []
     if op.verb in ("delete", "delete-cas"):
         if op.verb == "delete-cas" and stored_index != cas_index:
-            raise _StaleIndex(f'failed to delete node "{name}", index is stale')
+            raise _StaleIndex(f"failed to delete node {quote(name)}, index is stale")
         registration.delete_node(txn, name)
         return []
     raise RPCError(f'unknown Node verb "{op.verb}"')
@@ -236,7 +237,7 @@ def _apply_node_op(txn: Txn, op: TxnNodeOp) -> list[Node]:
 def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
     key = service_key(op.node, op.service.id)
     cas_index = op.service.modify_index
-    description = f'service "{op.service.id}" on node "{op.node}"'
+    description = f"service {quote(op.service.id)} on node {quote(op.node)}"
     existing = txn.tables.services.get(key)
     stored_index = existing.service.modify_index if existing else None
     if op.verb == "get":
@@ -259,7 +260,7 @@ def _apply_service_op(txn: Txn, op: TxnServiceOp) -> list[TxnResult]:
 def _run_check_op(txn: Txn, op: TxnCheckOp) -> list[TxnResult]:
     key = check_key(op.check.node, op.check.check_id)
     cas_index = op.check.modify_index
-    description = f'check "{op.check.check_id}" on node "{op.check.node}"'
+    description = f"check {quote(op.check.check_id)} on node {quote(op.check.node)}"
     existing = txn.tables.checks.get(key)
     stored_index = existing.modify_index if existing else None
     if op.verb == "get":
