@@ -195,6 +195,34 @@ _PATTERN_SOURCES = {
 }
 _PATTERN_BY_CODE = {code: pattern(source) for code, source in _PATTERN_SOURCES.items()}
 
+_NAME_PATTERNS = (
+    # Go escapes a name in double quotes.
+    pattern(r'(?s)(?<!\w)"(?:[^"\\]|\\.)*"'),
+    # It does not escape one in single quotes, so everything up to the last quote may belong to the name.
+    pattern(r"(?s)(?<!\w)'.*'(?!\w)"),
+    # The message was truncated inside a name.
+    pattern(r"""(?s)(?<!\w)["'].*"""),
+    # These messages have no quotes around their names, and say nothing about the cause after them.
+    pattern(
+        r"(?s)(?:(?<=invalid config entry kind: )|(?<=Invalid session behavior: )|(?<=Meta for node )|(?<=Node name )"
+        r"|(?<=:write on )|(?<= with ID: )|(?<= with Name: )|(?<=cannot find policy )|(?<=cannot find role )"
+        r"|(?<=cannot find binding rule )|(?<=detected circular )).*"
+    ),
+)
+"""What `without_names` replaces, in this order."""
+
+
+def without_names(message: str) -> str:
+    """Return a message without the names and values that it repeats, which may look like any cause."""
+    for name_pattern in _NAME_PATTERNS:
+        message = name_pattern.sub("_", message)
+    return message
+
+
+def find_cause(message: str, code: ErrorCode) -> bool:
+    """Return whether an agent's response indicates this cause, regardless of the names that its user has chosen."""
+    return find_code(without_names(message), code) is not None
+
 
 def find_code(message: str, code: ErrorCode) -> re.Match[str] | None:
     """Return the part of a message that indicates this cause, or None. Prefer `has_code` if there is an exception."""

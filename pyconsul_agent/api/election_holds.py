@@ -36,7 +36,7 @@ from pyconsul_agent.api.errors import PermissionDenied
 from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, LockSettings
 from pyconsul_agent.api.kv_calls import TXN, Entry, write_key
 from pyconsul_agent.api.shielding import perform_idempotent
-from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.error_codes import ErrorCode, find_cause
 
 ELECTION_FLAGS_MARK = 0x1E1
 """The top bits of the flags that mark a key as held by an election.
@@ -123,7 +123,7 @@ class ElectionHold(LockHold):
         lock = {"Verb": "lock", "Session": self.session, "Flags": self.flags, "Value": b64encode(self._value).decode()}
         started_at = self._caller.now()
         failure = await self._transact([{"KV": {**step, "Key": self.key}} for step in (precondition, lock)])
-        if find_code(failure, ErrorCode.INVALID_SESSION):
+        if find_cause(failure, ErrorCode.INVALID_SESSION):
             self._renew_at = -math.inf  # the next attempt will find the session gone and create a new one
         elif failure:
             self._contention.note_lost_race(self._caller.now() - started_at)
@@ -140,7 +140,7 @@ class ElectionHold(LockHold):
         """Run a transaction and return its error messages. Raises PermissionDenied."""
         call = write_call("PUT", TXN, _transaction_errors, {"timeout": self._limit_s()}, steps)
         failure = await self._caller.perform(replace(call, accepted=(HTTPStatus.CONFLICT,)))
-        if find_code(failure, ErrorCode.PERMISSION_DENIED):
+        if find_cause(failure, ErrorCode.PERMISSION_DENIED):
             raise PermissionDenied(failure, HTTPStatus.FORBIDDEN)
         return failure
 

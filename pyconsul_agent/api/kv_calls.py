@@ -25,7 +25,7 @@ from pyconsul_agent.api.calls import (
 from pyconsul_agent.api.durations import Duration, duration_text
 from pyconsul_agent.api.errors import error_for_response
 from pyconsul_agent.api.rows import first_item_parser, json_key, list_parser, parser_for
-from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.error_codes import ErrorCode, find_cause
 
 KV_PATH = "/v1/kv/"
 EXPIRY_PATH = "/v1/kv-expiry/"
@@ -166,7 +166,7 @@ def _is_expected_failure(response: Any, expected_code: ErrorCode) -> bool:
     reason = "".join(error["What"] for error in response["Errors"] or ())
     if not reason:
         return False
-    if find_code(reason, expected_code):
+    if find_cause(reason, expected_code):
         return True
-    status = HTTPStatus.FORBIDDEN if find_code(reason, ErrorCode.PERMISSION_DENIED) else HTTPStatus.CONFLICT
+    status = HTTPStatus.FORBIDDEN if find_cause(reason, ErrorCode.PERMISSION_DENIED) else HTTPStatus.CONFLICT
     raise error_for_response("PUT", TXN, status, reason.encode())

@@ -22,7 +22,7 @@ from pyconsul_agent.api.errors import PermissionDenied, TransactionFailed
 from pyconsul_agent.api.health import HealthCheck, Node, ServiceInfo
 from pyconsul_agent.api.kv_calls import TXN, Entry
 from pyconsul_agent.api.rows import Document, frozen, list_parser, parser_for
-from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.error_codes import ErrorCode, find_cause
 
 _RESULT_TYPES: dict[str, type] = {"KV": Entry, "Node": Node, "Service": ServiceInfo, "Check": HealthCheck}
 
@@ -131,7 +131,8 @@ def _parse_result(body: bytes) -> TxnResult:
     response = json.loads(body)
     if failures := list_parser(_Failure)(response.get("Errors")):
         text = "; ".join(f"operation {failure.op_index}: {failure.what}" for failure in failures)
-        error_class = _Denied if find_code(text, ErrorCode.PERMISSION_DENIED) else TransactionFailed
+        is_denied = any(find_cause(failure.what, ErrorCode.PERMISSION_DENIED) for failure in failures)
+        error_class = _Denied if is_denied else TransactionFailed
         error = error_class(text, HTTPStatus.CONFLICT.value)
         error.method = "PUT"
         error.target = TXN

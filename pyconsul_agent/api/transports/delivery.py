@@ -23,7 +23,7 @@ from pyconsul_agent.api.transport import (
 from pyconsul_agent.api.transports.lanes import REDUCED_LIMIT_TTL_S, Lanes
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
-from pyconsul_agent.error_codes import ErrorCode, find_code
+from pyconsul_agent.error_codes import ErrorCode, find_cause
 
 TIMEOUT_S_MIN = 0.001
 """The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""
@@ -182,7 +182,7 @@ def _warn(text: str, *values: object) -> None:
 
 
 def _reply_has_error_code(reply: Reply, error_code: ErrorCode) -> bool:
-    return find_code(reply.body.decode(errors="replace"), error_code) is not None
+    return find_cause(reply.body.decode(errors="replace"), error_code)
 
 
 def _is_denied(reply: Reply) -> bool:
