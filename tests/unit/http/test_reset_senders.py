@@ -51,9 +51,13 @@ def test_server_stops_in_order_after_a_sender_has_reset(uvloop, header, do_write
         if do_writes_finish:
             may_finish.set()
             await eventually(lambda: len(server._connections) < 2, "the write ends")
-        await server.stop()
-        assert (await reader.readline()).split()[1] == status
-        writer.transport.abort()
+        try:
+            await server.stop()
+            assert (await reader.readline()).split()[1] == status
+        finally:
+            # After a failure, open transports would keep uvloop from closing.
+            writer.transport.abort()
+            await server.stop(silently=True)
         assert not log.errors
 
     run_async(main(), uvloop=uvloop)
