@@ -16,6 +16,7 @@ RELEASES = {
     "0.7.0": "dcf0a94",
     "0.8.0": "9bcb8c6",
     "0.9.0": "44236ce",
+    "0.10.0": "451a328",
 }
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
