@@ -205,6 +205,12 @@ class ProcessResult(Record):
     output_total: int = 0
     errors: bytes = b""
     """The start of stderr, if it was captured separately. `output` then contains only stdout."""
+    has_survivors: bool = False
+    """Whether the child was still running at its timeout, and it or a process of its group could not be killed."""
+
+
+KillCallback = Callable[[Callable[[], bool]], None]
+"""Receives a function that returns whether a killed child, or a process of its group, is still alive."""
 
 
 class Process(Protocol):
@@ -220,8 +226,13 @@ class Process(Protocol):
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
         separate_errors: bool = False,
+        on_kill: KillCallback | None = None,
     ) -> ProcessResult:
-        """Run a program to completion, passing its output to `on_output` as it arrives."""
+        """Run a program to completion, passing its output to `on_output` as it arrives.
+
+        A timeout or a cancellation kills the group, and ends the call even if that has no effect. `on_kill` is called
+        if the program's own process was still running then.
+        """
         ...
 
 

@@ -10,14 +10,14 @@ import asyncio
 import contextlib
 import errno
 import os
-import signal
 import subprocess
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.env.base import ProcessResult
+from pyconsul_agent.env.base import KillCallback, ProcessResult
 from pyconsul_agent.env.descriptors import check_room
 from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.process_groups import has_live_members, kill_group
+from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.record import replace
 
 READ_BYTES = 64 * 1024
@@ -30,6 +30,8 @@ It limits reading to 20 MiB/s, so that a child that writes endlessly cannot mono
 STDERR_BYTES_MAX = 1024
 POLL_INTERVAL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
+KILL_WAIT_S = 0.5
+"""How long killed processes get to end. SIGKILL has no effect on one that waits in state D, or runs as another user."""
 
 
 class _Child:
@@ -60,6 +62,7 @@ class _Child:
         self._timer: asyncio.TimerHandle | None = None
         self._poll: asyncio.TimerHandle | None = None
         self._open = True
+        self._has_group_ended = False
         self._output_fd = output_fd
         os.set_blocking(self._output_fd, False)
         self._loop.add_reader(self._output_fd, self._on_readable)
@@ -124,7 +127,9 @@ class _Child:
 
     def _reap_if_exited(self) -> None:
         """Reap the child if it has exited."""
-        self._poll = None
+        if self._poll is not None:
+            self._poll.cancel()
+            self._poll = None
         if self._popen.poll() is None:
             if self._pidfd < 0:
                 self._poll = self._loop.call_later(POLL_INTERVAL_S, self._reap_if_exited)
@@ -144,13 +149,34 @@ class _Child:
             os.close(self._pidfd)
             self._pidfd = -1
 
+    def is_alive(self) -> bool:
+        """Return whether the child, or another process of its group, is still running."""
+        if self.exited.done() and not self._has_group_ended:
+            self._has_group_ended = not has_live_members(self._popen.pid)
+        return not self._has_group_ended
+
+    async def kill(self, on_kill: KillCallback | None) -> bool:
+        """Kill the child's group. Return True if the child was running, and it or its group has survived."""
+        was_running = self._popen.poll() is None
+        kill_group(self._popen.pid)
+        if not was_running:  # it has left a daemon behind, which keeps the output open
+            self._reap_if_exited()
+            return False
+        if on_kill is not None:
+            on_kill(self.is_alive)
+        deadline = self._loop.time() + KILL_WAIT_S
+        await asyncio.wait([self.exited], timeout=KILL_WAIT_S)
+        while self.is_alive():
+            if self._loop.time() >= deadline:
+                return True
+            await sleep(POLL_INTERVAL_S)
+        return False
+
     def close(self) -> None:
-        """Stop watching a child that has exited, and close its pipes."""
-        for timer in (self._timer, self._poll):
-            if timer is not None:
-                timer.cancel()
+        """Close the child's pipes. A child that is still running is reaped when it exits."""
+        if self._timer is not None:
+            self._timer.cancel()
         self._close_stdin()
-        self._close_pidfd()
         self._loop.remove_reader(self._output_fd)
         os.close(self._output_fd)
 
@@ -196,6 +222,7 @@ class RealProcess:
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
         separate_errors: bool = False,
+        on_kill: KillCallback | None = None,
     ) -> ProcessResult:
         """Run a program. Raises OSError if it cannot be started. A timeout is reported in the result.
 
@@ -205,10 +232,10 @@ class RealProcess:
             raise OSError(errno.ENOTSUP, needs_unix_message("running a program"))
         check_room()
         if not separate_errors:
-            return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output)
+            return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output, on_kill)
         with contextlib.closing(_StderrCapture()) as errors:
             result = await self._run(
-                arguments, timeout_s, output_bytes_max, environment, stdin, on_output, stderr=errors.write_fd
+                arguments, timeout_s, output_bytes_max, environment, stdin, on_output, on_kill, stderr=errors.write_fd
             )
         return replace(result, errors=errors.text)
 
@@ -220,6 +247,7 @@ class RealProcess:
         environment: dict[str, str] | None,
         stdin: bytes | None,
         on_output: Callable[[bytes], None] | None,
+        on_kill: KillCallback | None,
         stderr: int = subprocess.STDOUT,
     ) -> ProcessResult:
         # Create the pipe here: in Python 3.11.2, `Popen` leaks the descriptors it has opened if it runs out of them.
@@ -240,7 +268,7 @@ class RealProcess:
         finally:
             os.close(write_fd)
         child = _Child(popen, read_fd, stdin or b"", output_bytes_max, on_output)
-        timed_out = False
+        timed_out = has_survivors = False
         try:
             async with timeout(timeout_s):
                 await asyncio.shield(child.ended)
@@ -249,8 +277,7 @@ class RealProcess:
         finally:
             try:
                 if not child.ended.done():
-                    kill_group(popen.pid)
-                    await asyncio.shield(child.exited)
+                    has_survivors = await child.kill(on_kill)
             finally:
                 child.close()
         exit_code = popen.returncode
@@ -260,10 +287,5 @@ class RealProcess:
             child.total > output_bytes_max,
             timed_out,
             child.total,
+            has_survivors=has_survivors,
         )
-
-
-def kill_group(pid: int) -> None:
-    """Send SIGKILL to the process group that `pid` leads, if it still exists."""
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)

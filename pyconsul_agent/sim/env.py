@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
-from pyconsul_agent.env.base import Env, InterfaceAddress, ProcessResult, Worker
+from pyconsul_agent.env.base import Env, InterfaceAddress, KillCallback, ProcessResult, Worker
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
@@ -178,6 +178,7 @@ class SimSubprocesses:
         stdin: bytes | None = None,
         on_output: Callable[[bytes], None] | None = None,
         separate_errors: bool = False,
+        on_kill: KillCallback | None = None,
     ) -> ProcessResult:
         command = self._host.commands.get(" ".join(arguments)) or self._host.commands.get(arguments[0])
         if command is None:

@@ -15,6 +15,7 @@ from contextlib import contextmanager
 from importlib import import_module
 from typing import Protocol, cast
 
+from pyconsul_agent.agent.checks.programs import CheckPrograms
 from pyconsul_agent.agent.checks.status import (
     CRITICAL,
     OUTPUT_BYTES_MAX,
@@ -34,7 +35,7 @@ from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import UnknownToken
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
@@ -83,6 +84,7 @@ class CheckDependencies(Record):
     http: Client
     docker: DockerClient
     caller: Caller
+    programs: CheckPrograms = field(default_factory=CheckPrograms)
 
 
 MakeProbe = Callable[[CheckType, CheckDependencies, int], Probe]

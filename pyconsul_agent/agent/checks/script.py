@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from pyconsul_agent.agent.checks.programs import SURVIVOR_NOTE, CheckPrograms
 from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, OUTPUT_BYTES_MAX, script_status, with_capture_note
 from pyconsul_agent.env.base import Process
@@ -16,27 +17,35 @@ SCRIPT_TIMEOUT_S = 30.0
 
 def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
     """Create the probe for a `script` check."""
-    return script_probe(check, dependencies.process, output_bytes_max=output_bytes_max)
+    return script_probe(check, dependencies.process, dependencies.programs, output_bytes_max=output_bytes_max)
 
 
-def script_probe(check: CheckType, process: Process, *, output_bytes_max: int = OUTPUT_BYTES_MAX) -> Probe:
+def script_probe(
+    check: CheckType, process: Process, programs: CheckPrograms, *, output_bytes_max: int = OUTPUT_BYTES_MAX
+) -> Probe:
     """Create a probe that runs the check's command and maps its exit code to a status."""
-    return command_probe(check, check.script_args or (), process, output_bytes_max=output_bytes_max)
+    return command_probe(check, check.script_args or (), process, programs, output_bytes_max=output_bytes_max)
 
 
-def command_probe(check: CheckType, arguments: Sequence[str], process: Process, *, output_bytes_max: int) -> Probe:
+def command_probe(
+    check: CheckType, arguments: Sequence[str], process: Process, programs: CheckPrograms, *, output_bytes_max: int
+) -> Probe:
     """Create a probe that runs `arguments` with the same rules as `script_probe`."""
     timeout_s = seconds(check.timeout) or SCRIPT_TIMEOUT_S
 
     async def probe() -> Result:
         try:
-            result = await process.run(arguments, timeout_s=timeout_s, output_bytes_max=output_bytes_max)
+            result = await programs.run(
+                process, check.check_id, arguments, timeout_s=timeout_s, output_bytes_max=output_bytes_max
+            )
         except (OSError, ValueError) as error:  # ValueError: a NUL in an argument
             reason = ((error.strerror if isinstance(error, OSError) else "") or str(error)).lower()
             return Result(CRITICAL, f"fork/exec {arguments[0]}: {reason}", at_once=True)
         output = result.output.decode("utf-8", "replace")
         if result.timed_out:
             text = f"Timed out ({format_duration(duration(timeout_s))}) running check"
+            if result.has_survivors:
+                text = f"{text}\n\n{SURVIVOR_NOTE}"
             return Result(CRITICAL, f"{text}\n\n{output}" if output else text, at_once=True)
         if result.truncated:
             output = with_capture_note(result.output, result.output_total, output_bytes_max)

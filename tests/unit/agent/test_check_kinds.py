@@ -10,6 +10,7 @@ import pytest
 
 from pyconsul_agent.agent.checks import python_worker, script, tcp
 from pyconsul_agent.agent.checks.os_service import os_service_probe
+from pyconsul_agent.agent.checks.programs import CheckPrograms
 from pyconsul_agent.agent.checks.python import python_probe
 from pyconsul_agent.agent.checks.runners import ProbeLoop, Result
 from pyconsul_agent.agent.checks.script import script_probe
@@ -75,7 +76,7 @@ def test_python_checks_require_script_permission():
 
 def run_script(text, *, timeout=0.0, limit=4096):
     check = CheckType(script_args=("sh", "-c", text), interval=TEN, timeout=duration(timeout))
-    return run_async(script_probe(check, RealProcess(), output_bytes_max=limit)())
+    return run_async(script_probe(check, RealProcess(), CheckPrograms(), output_bytes_max=limit)())
 
 
 def test_truncated_output_keeps_tail_with_note():
@@ -89,7 +90,7 @@ async def start_flooding_check(folder, timeout_s):
     """The task of a check that writes without end, and has begun to."""
     arguments = ("sh", "-c", f"echo y; touch {folder}/begun; yes & wait")
     check = CheckType(script_args=arguments, interval=TEN, timeout=duration(timeout_s))
-    task = asyncio.create_task(script_probe(check, RealProcess(), output_bytes_max=64)())
+    task = asyncio.create_task(script_probe(check, RealProcess(), CheckPrograms(), output_bytes_max=64)())
     await asyncio.sleep(0)
     wait_for((folder / "begun").exists)  # holds the loop, and with it the time limit
     return task
@@ -123,7 +124,7 @@ def test_output_flood_is_read_at_bounded_rate():
 
     async def scenario():
         started_at = asyncio.get_running_loop().time()
-        result = await script_probe(check, RealProcess(), output_bytes_max=10)()
+        result = await script_probe(check, RealProcess(), CheckPrograms(), output_bytes_max=10)()
         return result, asyncio.get_running_loop().time() - started_at
 
     result, took_s = run_async(scenario())
@@ -132,9 +133,11 @@ def test_output_flood_is_read_at_bounded_rate():
 
 
 def test_spawn_failure_is_critical_immediately():
-    result = run_async(script_probe(CheckType(script_args=("/nonexistent",)), RealProcess())())
+    result = run_async(script_probe(CheckType(script_args=("/nonexistent",)), RealProcess(), CheckPrograms())())
     assert result == Result("critical", "fork/exec /nonexistent: no such file or directory", at_once=True)
-    assert run_async(script_probe(CheckType(script_args=("a\0b",)), RealProcess())()).status == "critical"
+    assert (
+        run_async(script_probe(CheckType(script_args=("a\0b",)), RealProcess(), CheckPrograms())()).status == "critical"
+    )
 
 
 # --- TCP and UDP ---------------------------------------------------------------------------------------------------
@@ -257,7 +260,9 @@ def test_systemd_check_reports_unit_state(ended, status, output):
                 raise ended
             return ended
 
-    assert run_async(os_service_probe(CheckType(os_service="ssh"), Process())()) == Result(status, output)
+    assert run_async(os_service_probe(CheckType(os_service="ssh"), Process(), CheckPrograms())()) == Result(
+        status, output
+    )
 
 
 # --- Python --------------------------------------------------------------------------------------------------------
@@ -285,7 +290,7 @@ def module(tmp_path, monkeypatch):
 
 
 def python(name, **fields):
-    return run_async(python_probe(CheckType(python=f"mine:{name}", **fields), RealProcess())())
+    return run_async(python_probe(CheckType(python=f"mine:{name}", **fields), RealProcess(), CheckPrograms())())
 
 
 @pytest.mark.parametrize(
