@@ -104,6 +104,14 @@ class Logger(structlog.BoundLoggerBase):
         self._logger.put(record)
 
 
+def gap_line(format: Format, wall_ns: Callable[[], int], count: int) -> str:
+    """Return the line that stands for `count` lines that a stalled output has lost. No log level hides it."""
+    lines: list[str] = []
+    log = LogStream(write=lines.append, wall_ns=wall_ns, format=format).logger()
+    log.warn("log lines were dropped because this output was not accepting them", count=count)
+    return "".join(lines)
+
+
 # --- the stream ----------------------------------------------------------------------------------------------------
 
 
