@@ -42,7 +42,7 @@ class ConfigCheck:
         """
         if not self._can_reread_config(self._options.origins):
             return
-        worker = self._worker = self._worker or self._env.blocking.worker("configuration check")
+        worker = self._worker = self._worker or self._env.blocking.worker("configuration check", may_abandon=True)
         if self._validated_files is None:
             self._validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
         while True:

@@ -75,7 +75,7 @@ class InlineBlocking:
     async def __call__(self, function: Callable[[], T]) -> T:
         return function()
 
-    def worker(self, name: str, *, queue_max: int = 64) -> Worker:
+    def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> Worker:
         return self
 
     async def close(self) -> None:

@@ -281,8 +281,12 @@ class Blocking(Protocol):
     def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
         """Run `function` on the shared thread, like `Worker.__call__`. Not for work that can take seconds."""
 
-    def worker(self, name: str, *, queue_max: int = 64) -> Worker:
-        """Return a dedicated thread for a component whose work must run in order without waiting for others."""
+    def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> Worker:
+        """Return a dedicated thread for a component whose work must run in order without waiting for others.
+
+        With `may_abandon`, closing it waits only briefly. That is for files that may be on a share that hangs, and
+        only for jobs that are safe to interrupt at any point.
+        """
 
     async def close(self) -> None:
         """Close the shared thread and every worker."""

@@ -54,8 +54,8 @@ class _TrackedBlocking(_TrackedWorker):
         super().__init__(blocking, loop)
         self._blocking = blocking
 
-    def worker(self, name: str, *, queue_max: int = 64) -> Worker:
-        return _TrackedWorker(self._blocking.worker(name, queue_max=queue_max), self._loop)
+    def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> Worker:
+        return _TrackedWorker(self._blocking.worker(name, queue_max=queue_max, may_abandon=may_abandon), self._loop)
 
 
 class _TrackedProcess:

@@ -17,11 +17,14 @@ T = TypeVar("T")
 
 Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
+ABANDON_AFTER_S = 0.5
+
 
 class RealWorker:
     """A `Worker` with a bounded queue and one thread, which starts with the first job."""
 
-    def __init__(self, name: str, *, queue_max: int) -> None:
+    def __init__(self, name: str, *, queue_max: int, may_abandon: bool = False) -> None:
+        self._close_timeout_s = ABANDON_AFTER_S if may_abandon else None
         self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._thread = threading.Thread(target=_run, args=(self._jobs,), name=name, daemon=True)
         self._finalizer = weakref.finalize(self, self._jobs.put, None)
@@ -45,7 +48,7 @@ class RealWorker:
         self._finalizer()
         if self._thread.ident is not None:
             # Joining may take as long as the longest job, so wait in a separate thread instead of blocking the loop.
-            await asyncio.to_thread(self._thread.join)
+            await asyncio.to_thread(self._thread.join, self._close_timeout_s)
 
 
 def _run(jobs: SimpleQueue[Job | None]) -> None:

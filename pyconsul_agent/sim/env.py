@@ -149,7 +149,7 @@ class SimBlocking:
     async def __call__(self, function: Callable[[], T]) -> T:
         return await self._shared_worker(function)
 
-    def worker(self, name: str, *, queue_max: int = 64) -> SimWorker:
+    def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> SimWorker:
         worker = SimWorker(self._loop, queue_max, self._disk)
         self._workers.append(worker)
         return worker

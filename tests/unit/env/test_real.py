@@ -459,6 +459,30 @@ def test_worker_runs_jobs_in_order_and_drains_on_close(uvloop):
     with_env(test, uvloop=uvloop)
 
 
+def test_close_gives_up_only_the_workers_that_may_be_abandoned(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.env.real_worker.ABANDON_AFTER_S", 0.01)
+
+    async def test(env):
+        share_works, disk_works = threading.Event(), threading.Event()
+        share = env.blocking.worker("backups", may_abandon=True)
+        jobs = [share(share_works.wait), env.blocking.worker("raft log")(disk_works.wait)]
+        backup, commit = map(asyncio.ensure_future, jobs)
+        await asyncio.sleep(0)
+        closing = asyncio.ensure_future(env.blocking.close())
+        try:
+            assert not (await asyncio.wait([closing], timeout=0.1))[0]
+            disk_works.set()
+            assert (await asyncio.wait([closing], timeout=30))[0]
+            assert (await commit, backup.done()) == (True, False)
+        finally:
+            disk_works.set()
+            share_works.set()
+        await backup
+        share._thread.join()
+
+    with_env(test)
+
+
 def test_lookup_returns_ipv4_addresses_first():
     async def test(env):
         assert (await env.resolver.resolve("localhost"))[0] == "127.0.0.1"

@@ -67,7 +67,7 @@ class BackupCopier:
         self._pre_restore_series = before_restore
         self._is_intact = is_intact
         self._log = log.named("backup")
-        self._worker = env.blocking.worker("backup-copies")
+        self._worker = env.blocking.worker("backup-copies", may_abandon=True)
         self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
         self._save_notifier = Notifier()
         self._waiting_since: float | None = None

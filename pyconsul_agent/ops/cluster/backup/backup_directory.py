@@ -17,6 +17,7 @@ RESERVE_BYTES_MAX = 1024 * MIB
 """The disk space to leave free, on top of room for two Raft snapshots. On a small disk, a quarter is left free."""
 KEPT_WHEN_FULL = 2
 TIME_FORMAT = "%Y%m%dT%H%M%SZ"
+UNVERIFIED_SUFFIX = ".unverified"
 
 
 def read_chunks(files: Files, path: str) -> Iterator[bytes]:
@@ -33,7 +34,7 @@ class BackupDirectory:
         self._path = path
         self._name_suffix = f"-{suffix}"
         self._reserve_bytes = reserve_bytes
-        self._unverified_path = f"{path}/.{suffix.rpartition('.')[0]}.unverified"
+        self._unverified_prefix = f".{suffix.rpartition('.')[0]}."
 
     def name_at(self, time: int) -> str:
         """Return the file name for a backup taken at `time`."""
@@ -81,21 +82,26 @@ class BackupDirectory:
 
         Yields between short steps. May also raise DecodeError.
         """
+        # Each save has a file of its own. An agent abandons a save whose share hangs, and its successor starts another.
+        # When the share returns, the first save's pending call completes. With one name for both, it could append to
+        # the successor's verified file, or rename its incomplete one.
+        unverified_path = f"{self._path}/{self._unverified_prefix}{time}{UNVERIFIED_SUFFIX}"
         for chunk in backup:
             self._require_space(size)
-            self._files.append(self._unverified_path, chunk)
+            self._files.append(unverified_path, chunk)
             yield
-        self._files.append(self._unverified_path, b"", sync=True)
+        self._files.append(unverified_path, b"", sync=True)
         reader = ArchiveReader(lambda state: None)
-        yield from map(reader.feed, extract_archive(read_chunks(self._files, self._unverified_path)))
+        yield from map(reader.feed, extract_archive(read_chunks(self._files, unverified_path)))
         reader.finish()
-        self._files.rename(self._unverified_path, self.path_at(time))
+        self._files.rename(unverified_path, self.path_at(time))
         self._files.sync_dir(self._path)
 
     def discard(self) -> None:
-        """Remove the unverified file of an interrupted or failed save."""
-        if self._files.exists(self._unverified_path):
-            self._files.remove(self._unverified_path)
+        """Remove the unverified files of interrupted or failed saves."""
+        for name in self._files.list_dir(self._path):
+            if name.startswith(self._unverified_prefix) and name.endswith(UNVERIFIED_SUFFIX):
+                self._files.remove(f"{self._path}/{name}")
 
     def prune(self, now: int, retention: Retention, state_bytes: int) -> list[str]:
         """Delete expired backups, and more if the next one would not fit. Return the paths of those deleted early."""

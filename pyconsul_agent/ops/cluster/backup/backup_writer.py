@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import islice
+from itertools import islice, takewhile
 
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.supervisor import is_cancelling
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
 from pyconsul_agent.runtime.raft.driver import RaftNode
@@ -18,6 +20,8 @@ from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import write_archive
 
 STEPS_PER_BATCH = 16
+CLEANUP_S_MAX = 0.5
+"""How long a cancelled save waits for the removal of its file, which may be on a share that hangs."""
 BEFORE_RESTORE_RETENTION = Retention(retain=5)
 
 
@@ -33,7 +37,7 @@ class BackupWriter:
         self._folder = folder
         self._retention = retention
         self._log = log.named("backup")
-        self.worker = env.blocking.worker("backups")
+        self.worker = env.blocking.worker("backups", may_abandon=True)
         """The thread for every access to the directory, which may be on a share that hangs."""
         self._state_bytes = 0
 
@@ -56,8 +60,9 @@ class BackupWriter:
                 extract_archive = partial(backup.decrypt_with_file_key, file_key=file_key)
             await self.run_on_worker(directory.saving(content, extract_archive, time, size))
         finally:
-            with suppress(OSError):  # the next save tries again
-                await self.worker(directory.discard)
+            with suppress(OSError):  # includes the timeout; the next save tries again
+                async with timeout(CLEANUP_S_MAX if is_cancelling() else None):
+                    await self.worker(directory.discard)
             await source.close()
         self._log.info("backup saved and verified", path=directory.path_at(time), index=source.meta.index)
         for path in await self.worker(partial(directory.prune, time, self._retention, size)):
@@ -69,9 +74,14 @@ class BackupWriter:
         return await self.worker(partial(self._env.files.exists, path))
 
     async def run_on_worker(self, steps: Iterator[object]) -> None:
-        """Run the steps on the worker in batches, so that a shutdown does not have to wait for all of them."""
-        while await self.worker(lambda: list(islice(steps, STEPS_PER_BATCH))):
-            continue
+        """Run the steps on the worker in batches. After a cancellation, no further step starts."""
+        is_awaited = True
+        awaited_steps = takewhile(lambda _: is_awaited, steps)
+        try:
+            while await self.worker(lambda: list(islice(awaited_steps, STEPS_PER_BATCH))):
+                continue
+        finally:
+            is_awaited = False
 
 
 async def save_before_restore(core: Core, directory: str, owner: str, *, public_key: bytes | None) -> str:

@@ -41,7 +41,7 @@ class RecoveryService:
         self._log = core.log.named("recovery")
         self._identity_store = identity_store
         self._backups = backups
-        self._backup_worker = core.env.blocking.worker("backup reads")  # their share may hang
+        self._backup_worker = core.env.blocking.worker("backup reads", may_abandon=True)  # their share may hang
         self._confirmation = confirmation
         self._awaited_names = awaited_names
         self._fatal = on_fatal
