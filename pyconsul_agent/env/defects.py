@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import traceback
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from types import FrameType
 from typing import Any
 
 from pyconsul_agent.env.log import Log
@@ -20,6 +21,7 @@ ERRORS_MAX = 8
 FRAMES_MAX = 24
 MESSAGE_CHARACTERS_MAX = 500
 PACKAGE_NAME = "pyconsul_agent"
+TRACEBACK_PREFIX = "Traceback (most recent call first): "
 
 
 def log_defect(log: Log, message: str, error: BaseException, /, **pairs: object) -> None:
@@ -31,7 +33,7 @@ def log_defect(log: Log, message: str, error: BaseException, /, **pairs: object)
         return
     if count > 1:
         pairs["count"] = count
-    parts = [f"Traceback (most recent call first): {stacks[0]}"]
+    parts = [f"{TRACEBACK_PREFIX}{stacks[0]}"]
     for (relation, inner_error), stack in zip(errors[1:], stacks[1:], strict=True):
         parts.append(f"{relation} {summarize(inner_error)} at {stack}")
     log.error(message, **pairs, error=summarize(error), stack="; ".join(parts))
@@ -90,7 +92,11 @@ def _unwrap(error: BaseException) -> list[tuple[str, BaseException]]:
 
 
 def _format_stack(error: BaseException) -> str:
-    frames = list(traceback.walk_tb(error.__traceback__))
+    return format_frames(list(traceback.walk_tb(error.__traceback__)))
+
+
+def format_frames(frames: Sequence[tuple[FrameType, int]]) -> str:
+    """Format frames with their line numbers, which are given outermost first, as one line."""
     places = []
     for frame, line in reversed(frames[-FRAMES_MAX:]):
         _, package, path = frame.f_code.co_filename.rpartition(PACKAGE_NAME)

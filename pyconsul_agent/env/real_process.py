@@ -10,7 +10,9 @@ import asyncio
 import contextlib
 import errno
 import os
+import shutil
 import subprocess
+import sys
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.base import KillCallback, ProcessResult
@@ -30,6 +32,8 @@ It limits reading to 20 MiB/s, so that a child that writes endlessly cannot mono
 STDERR_BYTES_MAX = 1024
 POLL_INTERVAL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
+POPEN_KEEPS_GIL = sys.version_info < (3, 11, 5)
+"""Whether no other thread runs while `Popen` waits for its child to load the program."""
 KILL_WAIT_S = 0.5
 """How long killed processes get to end. SIGKILL has no effect on one that waits in state D, or runs as another user."""
 
@@ -231,6 +235,9 @@ class RealProcess:
         if not IS_UNIX:
             raise OSError(errno.ENOTSUP, needs_unix_message("running a program"))
         check_room()
+        if POPEN_KEEPS_GIL:
+            # If the program is on a mount that hangs, wait for it here, where `stall_watch` can run and report it.
+            shutil.which(arguments[0], path=os.pathsep.join(os.get_exec_path(environment)))
         if not separate_errors:
             return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output, on_kill)
         with contextlib.closing(_StderrCapture()) as errors:

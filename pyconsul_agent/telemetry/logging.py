@@ -198,6 +198,14 @@ class LogStream:
         """Add an output (a log file, syslog) for every console log line. It has the same contract as `write`."""
         self._extra_sinks.append(write)
 
+    def for_another_thread(self) -> LogStream:
+        """Return a stream that writes to the current outputs at once, without the monitors, which need the loop."""
+        stream = LogStream(
+            write=self._write, wall_ns=self._wall_ns, format=self.format, role=self.role, zone=self._time_zone
+        )
+        stream._extra_sinks = list(self._extra_sinks)
+        return stream
+
     def release(self) -> None:
         """Stop holding records back, and print those that were held. Call this after the banner is printed."""
         held_records, self._held = self._held, None

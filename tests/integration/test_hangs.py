@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import threading
+import time
 
 import pytest
 
@@ -21,6 +22,26 @@ pytestmark = [pytest.mark.process, needs_proc]
 EXIT_S = 5 * SLOWNESS
 LONG_PATH = "/v1/kv/" + 8000 * "k"
 """At the debug level, each request for it logs a long line."""
+STICKING = """
+import asyncio, pathlib, re, signal, time
+from pyconsul_agent.env import stall_watch
+
+stall_watch.POLL_INTERVAL_S = 0.2
+ORDER = pathlib.Path(__file__).with_name("order")
+
+def planted_wait():
+    while ORDER.exists():
+        time.sleep(0.05)
+
+def planted_match():
+    re.fullmatch("(a+)+", 60 * "a" + "b")
+
+def stick(*_):
+    asyncio.get_running_loop().call_soon_threadsafe(globals()[ORDER.read_text()])
+
+signal.signal(signal.SIGURG, stick)
+"""
+"""A `sitecustomize` that runs the function named in the file `order` on the loop, and shortens 15 s to one."""
 
 
 def make_agent(folder, *flags):
@@ -126,3 +147,50 @@ def test_killed_agent_has_written_its_last_line(tmp_path):
             agent.send("/v1/agent/service/register", {"Name": "last"})  # it responds after the sync
         assert "Synced service: service=last" in file.read()
     assert "Synced service: service=last" in (tmp_path / "agent.log").read_text()
+
+
+@contextlib.contextmanager
+def agent_with_hook(folder, hook, *flags):
+    (folder / "sitecustomize.py").write_text(hook)
+    agent = make_agent(folder, *flags)
+    agent.finds_modules_in(folder)
+    try:
+        agent.start().wait_leader()
+        yield agent
+    finally:
+        agent.kill()
+
+
+def stick(agent, function):
+    (agent.folder / "order").write_text(function)
+    agent.signal(signal.SIGURG)
+
+
+def test_stuck_loop_logs_its_stack_once_and_logs_when_it_resumes(tmp_path):
+    with agent_with_hook(tmp_path, STICKING, f"-log-file={tmp_path}/agent.log") as agent:
+        for count in (1, 2):
+            stick(agent, "planted_wait")
+            wait_for(lambda: agent.out.count("in planted_wait") == count)  # noqa: B023
+            time.sleep(1.5)  # long enough for a second report
+            (tmp_path / "order").unlink()
+            assert agent.put("/v1/kv/alive")
+            wait_for(lambda: "running again" in agent.out.rpartition("in planted_wait")[2])
+        for text in (agent.out, (tmp_path / "agent.log").read_text()):
+            assert text.count("in planted_wait") == 2
+
+
+def test_loop_that_keeps_the_gil_logs_its_stack(tmp_path):
+    with agent_with_hook(tmp_path, STICKING) as agent:
+        stick(agent, "planted_match")
+        wait_for(lambda: "in planted_match" in agent.out)
+        assert agent.runs
+
+
+def test_paused_agent_logs_no_stack(tmp_path):
+    with agent_with_hook(tmp_path, STICKING + "stall_watch.STUCK_POLLS = 15") as agent:
+        agent.signal(signal.SIGSTOP)
+        time.sleep(4)
+        agent.signal(signal.SIGCONT)
+        wait_for(lambda: agent.put("/v1/kv/alive"))
+        agent.close()
+        assert "the event loop is" not in agent.out
