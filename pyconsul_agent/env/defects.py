@@ -21,6 +21,23 @@ ERRORS_MAX = 8
 FRAMES_MAX = 24
 MESSAGE_CHARACTERS_MAX = 500
 PACKAGE_NAME = "pyconsul_agent"
+KEEPS_FAILING = "a task keeps failing; please report this as a bug"
+REQUEST_MODULES = (
+    "env.inline",
+    "env.real_net",
+    "env.real_udp_server",
+    "env.tls_stream",
+    "interfaces.",
+    "runtime.rpc.grpc_port",
+    "runtime.rpc.mux",
+    "runtime.rpc.served_streams",
+    "runtime.rpc.server",
+    "server.read_shortcuts",
+)
+"""The modules whose callbacks handle requests and packets.
+
+Their errors are no finding: one caller could raise it by repeating a request, while the agent works for all others.
+"""
 TRACEBACK_PREFIX = "Traceback (most recent call first): "
 
 
@@ -63,6 +80,32 @@ def log_loop_error(log: Log, context: Mapping[str, Any]) -> None:
         log.debug("an abandoned connection has failed", error=summarize(error))
     else:
         log_failure(log, "error in the event loop", error, source=source)
+        if "handle" in context:
+            _count_handle_failure(log, context["handle"], error)
+
+
+def count_callback_failure(log: Log, callback: str, kind: str) -> None:
+    """Count a failure of lasting work outside a task. If it keeps failing, findings show `kind` to every agent."""
+    if log.defects.count_callback_failure(callback, kind):
+        log.error(KEEPS_FAILING, task=callback)
+
+
+def _count_handle_failure(log: Log, handle: object, error: BaseException) -> None:
+    """Count the failure of a timer, or of a callback that does not handle a request or a packet."""
+    module, function = _entry_point(error)
+    if type(handle).__name__ == "TimerHandle":  # uvloop's class is not derived from asyncio's
+        count_callback_failure(log, f"timer {module}.{function}", "timer")
+    elif not module.startswith(REQUEST_MODULES):
+        count_callback_failure(log, f"callback {module}.{function}", "callback")
+
+
+def _entry_point(error: BaseException) -> tuple[str, str]:
+    """Return the module and the name of this package's outermost function in an error's traceback."""
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        package, _, module = str(frame.f_globals.get("__name__")).partition(".")
+        if package == PACKAGE_NAME:
+            return module, frame.f_code.co_qualname
+    return "unknown", "unknown"
 
 
 def summarize(error: BaseException) -> str:

@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.defect_record import TaskKind
-from pyconsul_agent.env.defects import EXPECTED_ERRORS, log_defect
+from pyconsul_agent.env.defect_record import KEEPS_FAILING_COUNT, RECOVERY_S_MIN, TaskKind, recovery_s
+from pyconsul_agent.env.defects import EXPECTED_ERRORS, KEEPS_FAILING, log_defect
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 
@@ -17,14 +17,6 @@ Work = Callable[[], Awaitable[object]]
 TASK_FAILED = "task failed"
 PAUSE_S_MIN, PAUSE_S_MAX = 0.5, 10.0
 EXPECTED_ERROR_PAUSE_S = 5.0
-KEEPS_FAILING_COUNT = 3
-"""The number of failures in a row from which a task keeps failing."""
-RECOVERY_S_MIN, RECOVERY_S_MAX = 30.0, 600.0
-RECOVERY_FACTOR = 3
-"""A task has recovered once it has run this many times as long as its last failed run, within the bounds above.
-
-Many tasks sleep before the step that fails. With a fixed time, a slow one would seem to recover in each run.
-"""
 
 
 def is_cancelling() -> bool:
@@ -113,9 +105,9 @@ class Supervisor:
 
     def _count_failure(self, name: str, ran_s: float) -> None:
         self._failures += 1
-        self._recovery_s = min(max(RECOVERY_FACTOR * ran_s, RECOVERY_S_MIN), RECOVERY_S_MAX)
+        self._recovery_s = recovery_s(ran_s)
         if self._failures == KEEPS_FAILING_COUNT:
-            self._log.error("a task keeps failing; please report this as a bug", task=name)
+            self._log.error(KEEPS_FAILING, task=name)
             self._log.defects.failing_tasks[self] = self._kind
         if self._failures >= KEEPS_FAILING_COUNT and self._on_keeps_failing is not None:
             try:

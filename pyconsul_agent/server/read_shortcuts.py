@@ -203,8 +203,15 @@ class ServerReads:
             is_leader_verified = True
         except RPCError:
             is_leader_verified = False
+        except Exception as error:  # every caller needs a reply. The general path produces it.
+            log_failure(self._log, "RPC handler failed", error, method=KVS_GET.name)
+            is_leader_verified = False
         for key, secret, callback in pending_reads:
-            reply = self._key_reply(key, secret, False) if is_leader_verified else None
+            try:
+                reply = self._key_reply(key, secret, False) if is_leader_verified else None
+            except Exception as error:  # as above
+                log_failure(self._log, "RPC handler failed", error, method=KVS_GET.name)
+                reply = None
             if reply is not None:
                 self._meter.record_network_reads(1, False)
             callback(reply)

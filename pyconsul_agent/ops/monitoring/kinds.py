@@ -625,8 +625,9 @@ KINDS: Mapping[str, Kind] = {
     ),
     "task-failing": Kind(
         severity=WARNING,
-        when="any other background task of an agent [keeps failing](../guides/troubleshooting.md#reporting-a-bug)",
-        action="Report the line `task failed` from that agent's log as a bug. The agent keeps retrying, and "
+        when="any other background task, timer or callback of an agent "
+        "[keeps failing](../guides/troubleshooting.md#reporting-a-bug)",
+        action="Report the lines with `Traceback` from that agent's log as a bug. The agent keeps retrying, and "
         "a restart may help.",
     ),
     "state-unreadable": Kind(

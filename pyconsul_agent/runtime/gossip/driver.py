@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.base import Datagrams, Env
-from pyconsul_agent.env.defects import log_failure
+from pyconsul_agent.env.defects import count_callback_failure, log_failure
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
 from pyconsul_agent.hostport import endpoint
@@ -160,6 +160,8 @@ class GossipDriver:
                 unpacked_packets.append((self._encryption.unpack(data), source))
             except DecodeError as error:
                 self._log.debug("packet ignored", from_=endpoint(*source), error=error.reason)
+            except Exception as error:  # the timer calls this too, and would never be set again
+                log_failure(self._log, "gossip: error while handling packets", error, from_=[endpoint(*source)])
         now = self._env.clock.monotonic()
         try:
             self._report_lag(now, self._timer_due_at)
@@ -240,6 +242,7 @@ class GossipDriver:
             self._meter.record_round(self._env.clock.monotonic() - now)
         except Exception as error:  # keep running: a node that stopped gossiping would be declared dead
             log_failure(self._log, "gossip: error while handling a timer", error)
+            count_callback_failure(self._log, "gossip timer", "gossip")
             self._arm(now + ERROR_RETRY_DELAY_S)
 
     def _report_lag(self, now: float, due_at: float) -> None:

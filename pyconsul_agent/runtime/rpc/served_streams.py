@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 from pyconsul_agent.env import inline
 from pyconsul_agent.env.base import Address, Clock
+from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
@@ -15,6 +16,8 @@ from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProces
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 from pyconsul_agent.wire.sliced import LARGE_BYTES
+
+REPLY_FAILED = "cannot send the reply to an RPC"
 
 FastPathHandler = Callable[[str, bytes, ReplyCallback], None]
 """The fast-path hook: serve(method name, body, answered). The body may be truncated or have extra bytes."""
@@ -120,7 +123,18 @@ class _ServedStream:
             self._start_job(request)
         elif isinstance(outcome, bytes) and len(outcome) > LARGE_BYTES:
             self._start_job(request, outcome)
-        elif self._stream.answer(netrpc.echo_response(self._echoed_header, outcome)):
+        else:
+            self._send_short_reply(outcome)
+
+    def _send_short_reply(self, outcome: bytes | RPCError) -> None:
+        try:
+            is_ready = self._stream.answer(netrpc.echo_response(self._echoed_header, outcome))
+        except Exception as error:  # top-level handler: the caller would wait until its timeout
+            log_failure(self._session.requests.log, REPLY_FAILED, error, peer=self._session.name)
+            self._stream.reset()
+            self._on_lost()
+            return
+        if is_ready:
             self._stream.tap = self._on_received
         else:
             self._start_job(b"")
@@ -179,6 +193,9 @@ class _ServedStream:
             stream.finish()
         except ConnectionLost as error:
             log.debug("RPC stream lost", peer=session.name, error=str(error))
+            stream.reset()
+        except Exception as error:  # top-level handler: the caller would wait until its timeout
+            log_failure(log, REPLY_FAILED, error, peer=session.name)
             stream.reset()
         self._job = None
         stream.on_lost = None
