@@ -259,6 +259,9 @@ class Interfaces(Protocol):
 
     def addresses(self) -> list[InterfaceAddress]: ...
 
+    def has_address(self, ip: str) -> bool | None:
+        """Return whether an address is on this host now, or None if that is unknown. This call is cheap."""
+
 
 class Worker(Protocol):
     """A single thread that runs jobs in submission order."""

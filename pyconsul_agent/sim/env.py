@@ -232,6 +232,9 @@ class SimInterfaces:
             ),
         ]
 
+    def has_address(self, ip: str) -> bool:
+        return self._host.owns(ip)
+
 
 class WorldView(Protocol):
     """The part of a `world.World` that simulated processes use."""

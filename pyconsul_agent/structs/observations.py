@@ -253,6 +253,8 @@ class Observations(Record, kw_only=True):
     join_error: str = ""
     """The error from the last join attempt, if the agent knows of no live member."""
     name_taken_by: str = ""
+    lost_address: str | None = None
+    """The advertised address, if it was on this machine at the start and has been gone for a while."""
     wrong_keys: Mapping[str, str] = field(default_factory=dict)
     """The hosts whose gossip this agent cannot decrypt, with the error for each."""
     lifetimes: tuple[Lifetime, ...] = ()

@@ -565,6 +565,13 @@ KINDS: Mapping[str, Kind] = {
         "enroll it again.",
         hold_s=RENEWAL_HOLD_S,
     ),
+    "address-gone": Kind(
+        severity=WARNING,
+        when="the agent's advertised address was on its machine at the start, and has been gone for 30 s. An "
+        "address that was never on the machine, as behind NAT, is not checked",
+        action="Restore the address, or restart the agent with the machine's new address. If you advertise a "
+        "floating address, this is expected while another machine holds it.",
+    ),
     "reload-failed": Kind(
         severity=WARNING,
         when="the agent rejected its configuration at the last reload, and might therefore fail to start "

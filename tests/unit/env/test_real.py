@@ -483,6 +483,17 @@ def test_close_gives_up_only_the_workers_that_may_be_abandoned(monkeypatch):
     with_env(test)
 
 
+def test_address_is_local_foreign_or_unknown(monkeypatch):
+    interfaces = real_env().interfaces
+    assert [interfaces.has_address(ip) for ip in ("127.0.0.1", "192.0.2.1")] == [True, False]
+
+    def lack_descriptors(*_):
+        raise OSError(errno.EMFILE, "Too many open files")
+
+    monkeypatch.setattr("socket.socket", lack_descriptors)
+    assert interfaces.has_address("127.0.0.1") is None
+
+
 def test_lookup_returns_ipv4_addresses_first():
     async def test(env):
         assert (await env.resolver.resolve("localhost"))[0] == "127.0.0.1"

@@ -25,6 +25,7 @@ from pyconsul_agent.env.tasks import TaskOwner, run_all
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ACLsDisabled, ConsulError, UnknownToken
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.ops.monitoring.findings.advertised_address import AdvertisedAddress
 from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspector
 from pyconsul_agent.ops.monitoring.findings.disk_probe import DiskProbe
 from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
@@ -145,6 +146,7 @@ class Findings:
         self._sync = sources.sync
         self._backup_status = sources.enrollment.backup_status if sources.enrollment else BackupStatus
         self._disk = DiskProbe(options, env, log) if options.data_dir else None
+        self._address = AdvertisedAddress(options.resolved.advertise, env.interfaces, log)
         self._tracker = FindingTracker()
         self._revert_detector = RevertDetector()
         self._poll_lock = asyncio.Lock()
@@ -266,6 +268,7 @@ class Findings:
             peers=tuple(self._describe_peer(member, queried_at) for member in other_members),
             join_error=self._sources.join_error() if is_alone else "",
             name_taken_by=node.name_taken_by or "",
+            lost_address=self._address.observe(clock.monotonic()),
             wrong_keys=node.wrong_keys(CATCH_UP_S if observations.is_enrolled else 0.0),
             lifetimes=tuple(self._certificates.lifetimes()),
             unfit_certificates=tuple(self._certificates.usage_problems()),

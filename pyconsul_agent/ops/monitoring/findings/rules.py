@@ -116,6 +116,12 @@ def _check_gossip(observations: Observations) -> Iterator[Condition]:
         yield Condition("gossip-key-wrong", "", summary, host, level=WARNING)
 
 
+def _check_address(observations: Observations) -> Iterator[Condition]:
+    if observations.lost_address is not None:
+        summary = f"The agent advertises the address {observations.lost_address}, which is no longer on its machine."
+        yield Condition("address-gone", observations.node, summary)
+
+
 def _check_leader(observations: Observations) -> Iterator[Condition]:
     is_alone = not any(peer.status is MemberStatus.ALIVE for peer in observations.peers)
     if observations.is_enrolled and is_alone and find_code(observations.leaderless, ErrorCode.TLS_UNKNOWN_CA):
@@ -384,6 +390,7 @@ RULES: tuple[Callable[[Observations], Iterable[Condition]], ...] = (
     _check_certificates,
     _check_rpc_errors,
     _check_gossip,
+    _check_address,
     _check_leader,
     _check_other_leader,
     peering_faults,
