@@ -25,7 +25,7 @@ from pyconsul_agent.app.in_process_http import local_api_fetcher, send_request
 from pyconsul_agent.app.ipv6 import with_ipv6_binds
 from pyconsul_agent.app.joins import Joins, missing_servers_error
 from pyconsul_agent.app.metrics import Metrics
-from pyconsul_agent.app.reload import Reloader, Reread, apply_node_limits, warn_of_restart
+from pyconsul_agent.app.reload import ApplyOptions, Reloader, Reread, apply_node_limits, warn_of_restart
 from pyconsul_agent.app.restart import PlannedRestart
 from pyconsul_agent.app.routes import routes, shortcuts
 from pyconsul_agent.app.settings import (
@@ -56,6 +56,7 @@ from pyconsul_agent.interfaces.http.server.connection import Recorder
 from pyconsul_agent.interfaces.http.server.gate import ACLGate
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.transport import HTTPServer
+from pyconsul_agent.interfaces.http.ui_files import UIFiles
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
 from pyconsul_agent.ops.monitoring.findings.driver import Findings, FindingSources
@@ -136,8 +137,9 @@ class Agent:
         self._handler_client = factories.make_http_client(env, AgentTLS())
         poster = HTTPPoster(self._handler_client)
         self._watches = Watches(local_api_fetcher(self._pipeline), env.process, poster, env.environ, self._log)
+        self._reload_worker = env.blocking.worker("reload", may_abandon=True)
         self._reloader = Reloader(
-            reread, env.blocking, self._registry, self._log, self._apply_reloaded_options, SystemdNotifier(env.environ)
+            reread, self._reload_worker, self._registry, self._log, self._prepare_reload, SystemdNotifier(env.environ)
         )
 
     def _make_enrollment(self) -> Enrollment | None:
@@ -349,7 +351,10 @@ class Agent:
         if options.auto_reload_config:
             from pyconsul_agent.app.auto_reload import AutoReload
 
-            self._tasks.keep_running(AutoReload(self._reloadable_file_contents, self.request_reload).run, "auto reload")
+            # If this thread hangs on a certificate, a reload can still switch to another file.
+            worker = self._env.blocking.worker("auto reload", may_abandon=True)
+            auto_reload = AutoReload(lambda: worker(self._reloadable_file_contents), self.request_reload)
+            self._tasks.keep_running(auto_reload.run, "auto reload")
         if not options.disable_coordinates:
             self._coordinates_task = self._tasks.keep_running_task(
                 functools.partial(
@@ -430,10 +435,10 @@ class Agent:
         health_gauges = await self.delegate.read_health_gauges()
         return [*self.delegate.read_gauges(), *self._certificates.gauges(), *health_gauges]
 
-    async def _reloadable_file_contents(self) -> object:
-        """Return the current contents of the files that a reload would read, to detect changes."""
+    def _reloadable_file_contents(self) -> object:
+        """Return the current contents of the files that a reload would read, to detect changes. This blocks."""
         rpc_tls, https_tls, _ = tls_settings(self.options)
-        configuration = await self._reloader.on_disk()
+        configuration = self._reloader.on_disk()
         tls_files = file_contents(self._env.files, rpc_tls, https_tls, grpc_tls_settings(self.options))
         return configuration, tls_files
 
@@ -535,15 +540,26 @@ class Agent:
         """Schedule a reload, for SIGHUP and the legacy RPC. Errors are logged."""
         self._reloader.request()
 
-    def _apply_reloaded_options(self, new_options: Options) -> None:
+    async def _prepare_reload(self, new_options: Options) -> ApplyOptions:
+        """Read the files that new options name, and return a function that applies both. Raises ConfigError."""
+        options = merge_reloadable(self.options, new_options)
+        ui = await self._reload_worker(lambda: factories.make_ui(options, self._env))
+        while True:
+            # The thread builds contexts with the issued certificate. If a renewal installs a new one in the meantime,
+            # those contexts would bring the old one back, so they are built again.
+            certificate = self._issued_certificate
+            try:
+                contexts = await self._reload_worker(lambda: self._load_tls_contexts(options))
+            except ConfigError as error:
+                raise ConfigError(f"Failed reloading tls configuration: {error}", keys=error.keys) from None
+            if certificate is self._issued_certificate:
+                return functools.partial(self._apply_reloaded_options, new_options, contexts, ui)
+
+    def _apply_reloaded_options(self, new_options: Options, contexts: Contexts, ui: UIFiles | None) -> None:
         """Apply the reloadable options other than services and checks. On ConfigError, nothing is changed."""
         options = merge_reloadable(self.options, new_options)
         dns_config(options, self._own_tokens)  # raises ConfigError
         watches = parse_watches(options.watches, self._env.environ, log=self._log)
-        try:
-            contexts = self._load_tls_contexts(options)
-        except ConfigError as error:
-            raise ConfigError(f"Failed reloading tls configuration: {error}", keys=error.keys) from None
         level = parse_level(new_options.log_level)
         assert level is not None, "the log level was already validated"
         self._logs.set_level(level)
@@ -559,7 +575,7 @@ class Agent:
         apply_node_limits(self.delegate, new_options)
         self._cache.set_rate_limit(new_options.cache.entry_fetch_rate, new_options.cache.entry_fetch_max_burst)
         self._metrics.registry.set_filter(new_options.telemetry.prefix_filter)
-        self._non_api_handler.set_ui(factories.make_ui(options, self._env))
+        self._non_api_handler.set_ui(ui)
         self._pipeline.set_response_headers(new_options.http_config.response_headers)
         self._own_tokens.configure(own_secrets(options), keep_runtime_secrets=options.acl.enable_token_persistence)
         self._dns.reload(dns_config(options, self._own_tokens))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
 from pyconsul_agent.config.options import Options
@@ -52,7 +53,7 @@ class ConfigCheck:
                 if files_on_disk != self._validated_files:
                     new_options = await worker(self._reread)
                     with add_error_locations(new_options.origins):
-                        self._load_tls(new_options)
+                        await worker(partial(self._load_tls, new_options))
                     self._options = new_options
                     self._validated_files = files_on_disk
             except (ConfigError, OSError, ValueError) as error:

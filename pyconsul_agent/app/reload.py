@@ -1,7 +1,8 @@
 """Reloads the configuration of a running agent: validates all of it first, then applies it atomically.
 
 SIGHUP, `PUT /v1/agent/reload` and the legacy RPC all lead here. Nothing is awaited between validating the new options
-and applying them, so no other task sees a partial update.
+and applying them, so no other task sees a partial update. All files are read before that, on a thread of their own,
+because they may be on a share that hangs.
 """
 
 from __future__ import annotations
@@ -18,12 +19,17 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
+from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConfigError
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node
 
 Reread = Callable[[], Options]
+ApplyOptions = Callable[[], None]
+"""Applies new options, or rejects them with ConfigError."""
+
+READ_TIMEOUT_S = 60.0
 
 
 def warn_of_restart(startup_options: Options, new_options: Options, log: Log) -> None:
@@ -51,7 +57,7 @@ def apply_node_limits(node: Node, new_options: Options) -> None:
 
 
 class Reloader:
-    """Runs reloads one at a time. `take_over` applies new options, or rejects them with ConfigError."""
+    """Runs reloads one at a time. `prepare_options` reads the files that new options name, or raises ConfigError."""
 
     def __init__(
         self,
@@ -59,14 +65,14 @@ class Reloader:
         blocking: Callable[[Reread], Awaitable[Options]],
         registry: Registry,
         log: Log,
-        apply_options: Callable[[Options], None],
+        prepare_options: Callable[[Options], Awaitable[ApplyOptions]],
         systemd_notifier: SystemdNotifier,
     ) -> None:
         self._reread = reread
         self._blocking = blocking
         self._registry = registry
         self._log = log
-        self._apply_reloaded_options = apply_options
+        self._prepare_options = prepare_options
         self._systemd_notifier = systemd_notifier
         self._lock = asyncio.Lock()
         self._reload_requested = asyncio.Event()
@@ -77,12 +83,12 @@ class Reloader:
         """Schedule a reload. Requests that arrive before it starts are merged."""
         self._reload_requested.set()
 
-    async def on_disk(self) -> object:
-        """Return the current contents of the configuration files for comparison, or None if there are none."""
+    def on_disk(self) -> object:
+        """Return the contents of the configuration files for comparison, or None if there are none. This blocks."""
         if self._reread is None:
             return None
         try:
-            return (await self._blocking(self._reread)).origins.files
+            return self._reread().origins.files
         except ConfigError as error:
             return str(error)
 
@@ -117,11 +123,17 @@ class Reloader:
     async def _reload(self) -> None:
         if self._reread is None:
             raise ConfigError("this agent has no configuration to reload")
-        new_options = await self._blocking(self._reread)
+        try:
+            async with timeout(READ_TIMEOUT_S):
+                new_options = await self._blocking(self._reread)
+                with add_error_locations(new_options.origins):
+                    apply_options = await self._prepare_options(new_options)
+        except TimeoutError:
+            raise ConfigError("timed out reading the configuration or TLS files: check their disk or share") from None
         with add_error_locations(new_options.origins):
             definitions = validate_definitions(self._registry, Definitions(new_options.services, new_options.checks))
             for text in new_options.warnings:
                 self._log.warn(text)
-            self._apply_reloaded_options(new_options)
+            apply_options()
         reload_definitions(self._registry, definitions)
         await self._registry.flush()  # or a crash would bring back what the files have replaced

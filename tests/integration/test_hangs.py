@@ -14,6 +14,7 @@ import pytest
 
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
+from tests.support.certificates import Authority
 from tests.support.platforms import needs_proc
 from tests.support.waiting import SLOWNESS, wait_for
 
@@ -42,6 +43,22 @@ def stick(*_):
 signal.signal(signal.SIGURG, stick)
 """
 """A `sitecustomize` that runs the function named in the file `order` on the loop, and shortens 15 s to one."""
+HUNG_FILES = """
+import pathlib, threading
+from pyconsul_agent.env.real import RealFiles
+
+FOLDER = pathlib.Path(__file__).parent
+read = RealFiles.read
+
+def read_or_hang(files, path, **options):
+    if (FOLDER / "order").exists() and path.endswith((FOLDER / "order").read_text()):
+        (FOLDER / f"hung {threading.current_thread().name}").touch()
+        threading.Event().wait()
+    return read(files, path, **options)
+
+RealFiles.read = read_or_hang
+"""
+"""A `sitecustomize` that makes the reading of the file named in the file `order` hang."""
 
 
 def make_agent(folder, *flags):
@@ -194,3 +211,24 @@ def test_paused_agent_logs_no_stack(tmp_path):
         wait_for(lambda: agent.put("/v1/kv/alive"))
         agent.close()
         assert "the event loop is" not in agent.out
+
+
+@pytest.mark.parametrize("name", ["agent.json", "ca.pem"])
+def test_agent_works_and_exits_on_time_while_a_reload_hangs(name, tmp_path):
+    (tmp_path / "ca.pem").write_text(Authority().pem)
+    (tmp_path / "agent.json").write_text(json.dumps({"auto_reload_config": True, "ca_file": f"{tmp_path}/ca.pem"}))
+    with agent_with_hook(tmp_path, HUNG_FILES, f"-config-file={tmp_path}/agent.json") as agent:
+        (tmp_path / "next").write_text(name)
+        (tmp_path / "next").rename(tmp_path / "order")
+        wait_for((tmp_path / "hung auto reload").exists)
+        agent.signal(signal.SIGHUP)
+        wait_for((tmp_path / "hung reload").exists)
+        assert agent.put("/v1/kv/alive")
+        agent.send("/v1/agent/service/register", {"Name": "web"})
+        agent.signal(signal.SIGUSR2)
+        assert agent.wait(EXIT_S) == 1
+        agent.assert_clean()
+        (tmp_path / "order").unlink()
+        agent.start().wait_leader()
+        assert "web" in agent.get("/v1/agent/services")
+        wait_for(lambda: agent.get("/v1/kv/alive"))

@@ -31,7 +31,8 @@ def test_enforced_rate_limit_rejects_until_refill_or_reload(node, rate, limited,
         await asyncio.sleep(1)
         assert await request_statuses(run, node, limited, "/v1/kv/k", 2) == [200, refusal]
         server = run.nodes["server1"].agent
-        server._apply_reloaded_options(replace(server.options, limits=Limits()))
+        apply_options = await server._prepare_reload(replace(server.options, limits=Limits()))
+        apply_options()
         assert set(await request_statuses(run, node, limited, "/v1/kv/k")) == {200}
 
     with_agents(scenario, disable_coordinates=True, limits={"request_limits": {"mode": "enforcing", rate: 1}})

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 
@@ -11,6 +12,7 @@ from pyconsul_agent.app.process import HANGUP, TERMINATED, _run_until_stopped, _
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.telemetry.logging import parse_level
 from pyconsul_agent.wire import ipc
@@ -324,3 +326,36 @@ def test_reload_sets_the_quota_and_turns_it_off():
             assert (await http(harness.env, "PUT", f"/v1/kv/{limit}"))[0] == status
 
     run(scenario, SERVER)
+
+
+def test_reload_whose_files_hang_fails_after_a_minute_and_the_next_one_works():
+    async def scenario(harness):
+        agent = harness.agent
+        harness.write(make_config(services=[]))
+        with patch.object(agent, "_reload_worker", lambda job: asyncio.Event().wait()):
+            agent.request_reload()
+            await asyncio.sleep(59)
+            assert agent._reloader.error is None
+            await asyncio.sleep(2)
+        assert agent._reloader.error.startswith("timed out reading")
+        assert "web" in agent.state.live_services()
+        await agent.reload()
+        assert (agent._reloader.error, list(agent.state.live_services())) == (None, [])
+
+    run(scenario)
+
+
+def test_reload_keeps_a_certificate_that_is_issued_while_it_reads_the_files():
+    async def scenario(harness):
+        agent = harness.agent
+        contexts = agent._tls.now
+
+        def load_during_a_renewal(options):
+            certificate, agent._issued_certificate = agent._issued_certificate, "renewed"
+            return replace(contexts, issued_lifetime_s=2.0 if certificate == "renewed" else 1.0)
+
+        with patch.object(agent, "_load_tls_contexts", load_during_a_renewal):
+            await agent.reload()
+        assert agent._tls.now.issued_lifetime_s == 2.0
+
+    run(scenario)

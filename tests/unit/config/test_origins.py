@@ -1,6 +1,7 @@
 """Errors that are found after everything was merged name the file and the line too."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
@@ -136,7 +137,7 @@ def test_reload_error_includes_location(tmp_path):
         return work()
 
     async def scenario():
-        reloader = Reloader(read, at_once, None, Log(), lambda options: None, SystemdNotifier({}))
+        reloader = Reloader(read, at_once, None, Log(), AsyncMock(), SystemdNotifier({}))
         with pytest.raises(ConfigError, match=r"services\[0\]: .* \(.*a\.hcl:3\)"):
             await reloader.reload()
 
