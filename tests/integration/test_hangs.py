@@ -205,12 +205,13 @@ def test_loop_that_keeps_the_gil_logs_its_stack(tmp_path):
 
 def test_paused_agent_logs_no_stack(tmp_path):
     with agent_with_hook(tmp_path, STICKING + "stall_watch.STUCK_POLLS = 15") as agent:
+        logged_before = agent.out
         agent.signal(signal.SIGSTOP)
         time.sleep(4)
         agent.signal(signal.SIGCONT)
         wait_for(lambda: agent.put("/v1/kv/alive"))
         agent.close()
-        assert "the event loop is" not in agent.out
+        assert "the event loop is" not in agent.out.removeprefix(logged_before)
 
 
 @pytest.mark.parametrize("name", ["agent.json", "ca.pem"])

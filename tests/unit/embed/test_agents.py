@@ -268,3 +268,10 @@ async def test_ca_is_created_lazily_even_by_stale_follower_read():
         (root,) = (await follower.send("GET", "/v1/connect/ca/roots?stale")).json()["Roots"]
         assert root["CreateIndex"] > entry["ModifyIndex"]
         assert (await follower.send("GET", "/v1/agent/connect/ca/leaf/web")).json()["Service"] == "web"
+
+
+async def test_agent_leaves_the_streams_and_the_watching_of_the_loop_to_its_host():
+    streams = sys.stdout, sys.stderr
+    async with Agent():
+        assert (sys.stdout, sys.stderr) == streams
+        assert not {"log", "stall watch"} & {thread.name for thread in threading.enumerate()}
