@@ -448,6 +448,7 @@ MUTANTS = (
     Mutant("failed_expiry_forgets_its_sessions", "server/leader/session_ttl.py", "for session_id in expired_ids:", "for session_id in ():", "failing work"),
     Mutant("held_update_has_no_bound", "agent/checks/runners.py", "if self._held_count and self.age_s < self.ttl_s + RESTART_GRACE_S:", "if self._held_count:", "failing work"),
     Mutant("lost_reply_keeps_its_caller_waiting", "runtime/rpc/served_streams.py", "            self._stream.reset()\n", "", "failing requests"),
+    Mutant("lost_frames_keep_their_connection", "runtime/rpc/mux.py", "                transport.abort()\n                raise\n", "                raise\n", "failing requests"),
     # --- hangs --------------------------------------------------------------------------------------------------
     Mutant("unkillable_programs_pile_up", "agent/checks/programs.py", "if await self._is_blocked(key, timeout_s):", "if False:", "unkillable"),
     Mutant("daemon_blocks_its_check", "env/real_process.py", "if not was_running:", "if False:", "unkillable"),

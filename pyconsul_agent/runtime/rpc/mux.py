@@ -257,11 +257,15 @@ class MuxConnection:
             if not self._running or transport.is_closing() or transport.get_write_buffer_size() > UNSENT_BYTES_MAX:
                 self._wake.set()
                 return
-            data = session.take_output(self._clock.monotonic())
-            if not data:
-                return
-            self._written_bytes += len(data)
-            self._writer.write(data)
+            try:
+                data = session.take_output(self._clock.monotonic())
+                if not data:
+                    return
+                self._written_bytes += len(data)
+                self._writer.write(data)
+            except Exception:  # the frames of any stream may be lost, and their callers would wait until they time out
+                transport.abort()
+                raise
             self._dispatch()
 
     def discard(self, stream: MuxStream) -> None:

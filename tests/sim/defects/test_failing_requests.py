@@ -10,7 +10,7 @@ from pyconsul_agent.runtime.rpc.mux import MuxStream
 from pyconsul_agent.server.read_shortcuts import ServerReads
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest
-from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire import msgpack, yamux
 from tests.sim.defects.planting_support import Planted, take_planted
 from tests.unit.runtime.liveness_support import SERVER, simulate
 
@@ -32,6 +32,25 @@ def test_call_whose_reply_cannot_be_sent_fails_at_once(name):
             with patch.object(MuxStream, "answer", side_effect=Planted), pytest.raises(RPCError):
                 async with asyncio.timeout(0.1):
                     await bench.pool.call_raw(SERVER, method, body)
+        assert take_planted(bench.cluster)
+
+    simulate(scenario)
+
+
+def test_calls_fail_at_once_if_their_replies_are_lost_while_being_written():
+    take_output = yamux.Session.take_output
+
+    def lose_replies(session, now):
+        data = take_output(session, now)
+        if b"KVS.Apply" in data and b"DirEnt" not in data:
+            raise Planted
+        return data
+
+    async def scenario(bench):
+        with patch.object(yamux.Session, "take_output", lose_replies):
+            done, _ = await asyncio.wait([bench.write(), bench.write(b"other")], timeout=0.1)
+        assert [isinstance(call.exception(), RPCError) for call in done] == [True, True]
+        assert await bench.read()
         assert take_planted(bench.cluster)
 
     simulate(scenario)
