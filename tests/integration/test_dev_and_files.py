@@ -11,6 +11,7 @@ import pytest
 
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
+from tests.support.file_locks import is_locked
 from tests.support.waiting import SLOWNESS, wait_for
 
 pytestmark = [pytest.mark.process, pytest.mark.gate]
@@ -37,6 +38,14 @@ def log_time_s(out: str, text: str) -> float:
     match = re.search(r"T\d\d:(\d\d):(\d\d\.\d{3})Z .*" + re.escape(text), out)
     assert match, out
     return int(match[1]) * 60 + float(match[2])
+
+
+def test_dev_agent_locks_its_state_against_systemd_tmpfiles(make, tmp_path):
+    agent = make("-dev", "-data-dir", "")
+    agent.environ["TMPDIR"] = str(tmp_path)
+    agent.start().wait_leader()
+    [state_dir] = tmp_path.glob("pyconsul-dev-*")
+    assert is_locked(state_dir)
 
 
 def test_dev_agent_becomes_leader_immediately_and_leaves_no_files(make, tmp_path):
