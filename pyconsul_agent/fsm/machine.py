@@ -189,6 +189,10 @@ class StateMachine:
 
         return switch
 
+    def restore_record(self, index: int) -> bytes:
+        """Return the bytes to append to a user's snapshot that is restored at this index."""
+        return stream.restore_record(index)
+
     def blank(self) -> Callable[[], None]:
         """Return a function that swaps in an empty state. It must be called on the event loop."""
 

@@ -30,6 +30,7 @@ from pyconsul_agent.state.keys import (
 from pyconsul_agent.state.registration import node_from_request
 from pyconsul_agent.state.schema import INDEX_TABLE, OpaqueRecord, ServiceRow, Tombstone
 from pyconsul_agent.state.store import Store, StoreSnapshot
+from pyconsul_agent.state.system import RESTORE_INDEX
 from pyconsul_agent.state.table import fold, join
 from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX
 from pyconsul_agent.structs.base import convert_struct, wire
@@ -94,6 +95,11 @@ def write(snapshot: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[bytes]:
     yield pack({"LastIndex": snapshot.last_index})
     for kind, body in _records(snapshot, chunks):
         yield bytes([kind]) + body
+
+
+def restore_record(index: int) -> bytes:
+    """Return the record that is appended to a saved state when it is restored at this Raft index."""
+    return bytes([CommandType.INDEX]) + pack({"Key": RESTORE_INDEX, "Value": index})
 
 
 def _records(snapshot: StoreSnapshot, chunks: dict[str, Any]) -> Iterator[tuple[int, bytes]]:

@@ -20,6 +20,7 @@ from pyconsul_agent.server.consistency import Consistency
 from pyconsul_agent.server.query_cache import QueryCache
 from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.system import restore_index
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, IndexedDirEntries, QueryMeta, QueryOptions
@@ -27,7 +28,10 @@ from pyconsul_agent.structs.slices import Steps, count_rows
 
 JITTER_FRACTION = 16
 POST_RESTORE_WINDOW_S = 60.0
-"""The period after a restore during which a query for a lost index waits only `LOST_INDEX_WAIT_S`."""
+"""For how long any applied index may be lost after the state was replaced.
+
+This covers the restores that leave no restore index, because their leader runs Consul or pyconsul 0.10.0.
+"""
 STORED_ROW_BYTES = 32
 BUILT_ROW_BYTES = 160
 """The memory of a reply for each row that it shares with the store, and for each name or joined row that it builds."""
@@ -137,45 +141,55 @@ class BlockingQueries:
         query: Callable[[WatchSet], ReplyT | Steps[ReplyT]],
         *,
         found: Callable[[ReplyT], bool] = lambda reply: True,
+        keeps_index: bool = False,
     ) -> ReplyT:
         """Run `query`, and repeat it after each relevant change until its index exceeds `options.min_query_index`.
 
         `query` reads the store, records what it read in its WatchSet, and sets the reply's index. It must return a new
         reply each time, because the metadata is filled in place. It may produce a large reply in slices. `found`
-        returns False for a reply about something that does not exist (see `IndexThreshold`).
+        returns False for a reply about something that does not exist (see `IndexThreshold`). The reply's index is
+        raised to that of the last restore, unless `keeps_index` is set.
 
         Raises RPCError if consistency cannot be established, and anything that `query` raises.
         """
         reply: ReplyT | Steps[ReplyT]
         if options.min_query_index <= 0:
+            index_min = 0 if keeps_index else restore_index(self._store)
             reply = query(WatchSet())
             if not isinstance(reply, QueryMeta):
                 reply = await self._compute_in_turn(reply, lambda: query(WatchSet()))
                 _reserve_rows(reply)
-            return self.finish(reply)
+            return self.finish(reply, index_min)
         threshold = IndexThreshold(options.min_query_index)
         deadline = self.deadline(options)
         can_block = True
         basis = self._rights_basis(options.token)
         while True:
             generation = self._store.generation
+            # Read this before the rows. A query in slices may outlast a restore, and still returns the old rows.
+            index_min = 0 if keeps_index else restore_index(self._store)
             watch = WatchSet()
             is_outdated = False
             reply = query(watch)
             is_large = not isinstance(reply, QueryMeta)
             if not isinstance(reply, QueryMeta):
                 reply, is_outdated = await self._compute_in_slices(reply, query, watch)
+            # Only the rows' own index ends the wait at once. Some clients wait with a row's `ModifyIndex`, which stays
+            # below the restore index, and they would spin.
+            rows_index = max(1, reply.index)
+            if index_min > rows_index:
+                set_frozen_fields(reply, index=index_min)
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
             if (
-                threshold.is_exceeded_by(max(1, reply.index), found(reply))
+                threshold.is_exceeded_by(rows_index, found(reply))
                 or not can_block
                 or self._rights_basis(options.token) != basis
             ):
                 if is_large:
                     _reserve_rows(reply)
                 return self.finish(reply)
-            if max(1, reply.index, basis.changed_at) < options.min_query_index <= self._restored_index():
+            if options.min_query_index < index_min or self._is_lost(options.min_query_index, reply, basis):
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
@@ -209,14 +223,21 @@ class BlockingQueries:
         if not is_leader:
             self._store.watchers.wake_all()
 
-    def _restored_index(self) -> int:
-        """Return the index up to which a watcher may hold a reply that a recent restore undid, or 0.
+    def _is_lost(self, index: int, reply: QueryMeta, basis: PermissionBasis) -> bool:
+        """Return whether a watcher's index may belong to a reply that a restore has undone."""
+        if index == basis.changed_at:  # the guard reports this index for the current rows
+            return False
+        return max(1, reply.index) < index <= self._lost_index_max()
+
+    def _lost_index_max(self) -> int:
+        """Return the highest index that a restore may have undone.
 
         A watcher may be between two requests when the restore happens. Its next request has an index from the old
         state, and would block although its data is outdated. compat: Consul ends only the queries that are waiting at
         the time of the restore.
         """
-        return self._applied_index() if asyncio.get_running_loop().time() < self._post_restore_until else 0
+        is_recent = asyncio.get_running_loop().time() < self._post_restore_until
+        return self._applied_index() if is_recent else restore_index(self._store) - 1
 
     def _on_restore(self) -> None:
         self._post_restore_until = asyncio.get_running_loop().time() + POST_RESTORE_WINDOW_S
@@ -283,12 +304,12 @@ class BlockingQueries:
             reply = restart()
             return reply if isinstance(reply, QueryMeta) else await run_paced(reply)
 
-    def finish(self, reply: ReplyT) -> ReplyT:
-        """Fill in the metadata of a reply that is not shared yet: an index of at least 1, and the leader's status."""
+    def finish(self, reply: ReplyT, index_min: int = 0) -> ReplyT:
+        """Fill in the metadata of a reply that is not shared yet: a positive index, and the leader's status."""
         is_leader = self._leadership.is_leader
         set_frozen_fields(
             reply,
-            index=max(1, reply.index),
+            index=max(1, reply.index, index_min),
             last_contact=Duration(0) if is_leader else duration(self._leadership.last_contact_s or 0.0),
             known_leader=is_leader or bool(self._leadership.leader_address),
         )

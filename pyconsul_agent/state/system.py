@@ -22,6 +22,17 @@ SERVER_TOKEN = "server-management-token"  # noqa: S105  (a key)
 """The token that Consul 1.14 and later servers use to request their certificates. It has all permissions."""
 NODE_INDEXES = "pyconsul-node-indexes"
 """A pyconsul feature switch, and the operation that sets it. It is in the index table, which Consul 1.8 can restore."""
+RESTORE_INDEX = "pyconsul-restored"
+"""The row of the index table that holds the Raft index of the last restore."""
+_RESTORE_INDEX_KEY = RESTORE_INDEX.encode()
+
+
+def restore_index(store: Store) -> int:
+    """Return the Raft index of the last restore, or 0. It is higher than every index that was reported before it.
+
+    A restore that Consul or pyconsul 0.10.0 performed is not recorded.
+    """
+    return store.tables.index.rows.get(_RESTORE_INDEX_KEY, 0)
 
 
 def feature_enabled_index(tables: Tables, feature: str) -> int:

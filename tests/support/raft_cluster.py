@@ -40,6 +40,9 @@ class ListMachine:
         items = tuple(item for item in self.items if isinstance(item, bytes))
         return lambda: (len(item).to_bytes(4, "big") + item for item in items)
 
+    def restore_record(self, index):
+        return b""
+
     def restore(self, chunks, bytes_max=None):
         data = b"".join(chunks)
         if data == b"bad":

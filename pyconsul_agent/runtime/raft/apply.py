@@ -48,6 +48,9 @@ class StateMachine(Protocol):
         None.
         """
 
+    def restore_record(self, index: int) -> bytes:
+        """Return the bytes to append to a user's snapshot that is restored at this index. They may be empty."""
+
     def blank(self) -> Callable[[], None] | None:
         """Build an empty state, and return a function that swaps it in as for `restore`."""
 

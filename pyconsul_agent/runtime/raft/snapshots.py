@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain
 from typing import Protocol
 
 from pyconsul_agent.env.base import Clock, Worker
@@ -281,7 +282,7 @@ class Snapshotter:
         sink = storage.receive_snapshot(meta)
         was_swapped = False
         try:
-            chunk_iter = iter(chunks)
+            chunk_iter = chain(chunks, [self._fsm.restore_record(meta.index)])
             while (chunk := await self._blocking(lambda: next(chunk_iter, None))) is not None:
                 await sink.write(chunk)
             stored_meta = await sink.finish()

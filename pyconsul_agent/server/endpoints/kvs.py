@@ -111,7 +111,8 @@ class KeyValues(StoreService):
             index, row = kv.get(self._store, watch, request.key)
             return IndexedDirEntries(index=index, entries=None if row is None else (row,))
 
-        return self._blocking.run(request, query, found=lambda reply: reply.entries is not None)
+        # Clients pass this index to `cas`, so it must stay the key's `ModifyIndex` after a restore.
+        return self._blocking.run(request, query, found=lambda reply: reply.entries is not None, keeps_index=True)
 
     @query_handler(KVS_LIST, View, use_cache=True)
     def list(self, request: KeyRequest, store: Store, watch: WatchSet) -> Steps[IndexedDirEntries]:

@@ -19,7 +19,9 @@ from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimer
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
 from pyconsul_agent.state import kv, registration
 from pyconsul_agent.state import session as sessions
+from pyconsul_agent.state.rights import PermissionBasis
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.system import RESTORE_INDEX
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.raft import LogEntry
@@ -60,14 +62,20 @@ class Bench:
         with self.store.begin(index) as txn:
             kv.put(txn, DirEntry(key=key, value=value))
 
-    async def get(self, key=b"k", **options):
+    def restore(self, index):
+        """Keep the state, as if it had been restored at this index before the server started."""
+        self.store.tables.index.put(RESTORE_INDEX.encode(), index)
+
+    async def get(self, key=b"k", *, keeps_index=False, **options):
         def query(watch):
             self.runs += 1
             index, row = kv.get(self.store, watch, key)
             return IndexedDirEntries(index=index, entries=(row,) if row else None)
 
         request = KeyRequest(key=key, **options)
-        return await self.blocking.run(request, query, found=lambda reply: reply.entries is not None)
+        return await self.blocking.run(
+            request, query, found=lambda reply: reply.entries is not None, keeps_index=keeps_index
+        )
 
 
 def call_later(delay, call, *arguments):
@@ -166,6 +174,43 @@ def test_read_after_restore_does_not_block_on_reverted_index(had_state, index, s
         return 1 <= first < 2, loop.time() - first > 300
 
     assert run(scenario()) == (soon, True)
+
+
+@pytest.mark.parametrize(
+    ("keeps_index", "index", "expected"),
+    [
+        pytest.param(False, 0, (20, 0), id="no wait"),
+        pytest.param(False, 4, (20, 0), id="before the row"),
+        pytest.param(False, 5, (20, 1), id="the row's index"),
+        pytest.param(False, 19, (20, 1), id="lost index"),
+        pytest.param(False, 20, (20, 10), id="restore index"),
+        pytest.param(True, 0, (5, 0), id="key, no wait"),
+        pytest.param(True, 5, (5, 10), id="key, its own index"),
+        pytest.param(True, 19, (5, 1), id="key, lost index"),
+        pytest.param(True, 20, (5, 10), id="key, restore index"),
+    ],
+)
+def test_index_and_wait_long_after_a_restore(keeps_index, index, expected):
+    async def scenario():
+        bench = Bench()
+        bench.put(5)
+        bench.restore(20)
+        reply = await bench.get(keeps_index=keeps_index, min_query_index=index, max_query_time=duration(10))
+        return reply.index, int(asyncio.get_running_loop().time())
+
+    assert run(scenario()) == expected
+
+
+@pytest.mark.parametrize(("index", "waited_s"), [(9, 1), (12, 10)], ids=["lost index", "index of the change"])
+def test_change_of_a_token_does_not_hide_a_lost_index(index, waited_s):
+    async def scenario():
+        bench = Bench(basis=lambda secret: PermissionBasis(12, None))
+        bench.put(5)
+        bench.restore(20)
+        await bench.get(keeps_index=True, min_query_index=index, max_query_time=duration(10))
+        return int(asyncio.get_running_loop().time())
+
+    assert run(scenario()) == waited_s
 
 
 def test_cancelled_read_removes_watch():

@@ -142,9 +142,10 @@ class SavedCluster(Archive):
         meta = SnapshotMeta(
             index=index, term=self.meta.term, configuration=Configuration(servers=(server,)), configuration_index=1
         )
+        read_state = self._read_state_with_ca or self.state
         try:
             await storage.load()
             await storage.commit(hard_state=HardState(term=meta.term))
-            await storage.create_snapshot(meta, self._read_state_with_ca or self.state)
+            await storage.create_snapshot(meta, lambda: itertools.chain(read_state(), [stream.restore_record(index)]))
         finally:
             await storage.close()
