@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import chain
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
@@ -24,6 +24,7 @@ from pyconsul_agent.state.changed_nodes import node_of
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.peer_catalog import peer_catalog, watch_at_peer
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.state.system import restore_index
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
@@ -82,7 +83,7 @@ class Reader:
         self.changed = asyncio.Event()
 
     def resume(self, index: int) -> bool:
-        """Move to just after the event with `index`. Return False if that position is no longer retained."""
+        """Move to just after the event with `index`. Return False if the reader needs a snapshot instead."""
         position = self._feed.position_of(index)
         if position is None:
             return False
@@ -126,8 +127,6 @@ class Feed:
         """How far the view has read in the store's log of changed nodes."""
         self._events: deque[PublishedEvent] = deque()
         self._bytes = 0
-        self._base_index = 0
-        """The view's index before the first retained event in `_events`."""
         self.end = 0
         """The total number of events published."""
         self.index = 0
@@ -136,8 +135,8 @@ class Feed:
         self._store_generation = store.generation
         self._watcher_id: int | None = None
         self._scheduled_update: asyncio.Handle | None = None
-        self._reread_view()
-        self._base_index = self.index
+        with self._closing_on_error():
+            self._reread_view()
 
     def close(self) -> None:
         """Stop following the store, and wake all readers. Idempotent."""
@@ -170,11 +169,18 @@ class Feed:
         return [self._events[offset].data for offset in range(len(self._events) - unread_count, len(self._events))]
 
     def position_of(self, index: int) -> int | None:
-        """Return the position after the event with `index`, or None if it is not retained."""
+        """Return the position after the event with `index`, or None if a reader cannot continue from there.
+
+        The reader may have its rows from another server, and an index does not say which rights filtered them. They
+        differ for the same token while a new `default_policy` is rolled out. So only an event that this feed has
+        published counts, and only if no ACL rule applies to its readers.
+        """
+        if self.rights is not MANAGE_ALL:
+            return None
         for offset in range(len(self._events) - 1, -1, -1):
             if self._events[offset].index == index:
                 return self.end - (len(self._events) - 1 - offset)
-        return self.end - len(self._events) if index == self._base_index and index > 0 else None
+        return None
 
     def refresh(self) -> None:
         """Apply any pending store changes to the view now."""
@@ -199,14 +205,20 @@ class Feed:
         if self._store.generation != self._store_generation:
             self.close()
             return
-        try:
+        with suppress(TooManyFeeds), self._closing_on_error():
             if (differences := self._reread_changed_nodes()) is None:
                 differences = self._reread_view()
-        except TooManyFeeds:
+            if parts := list(differences):
+                self._publish(encode_events(self.index, parts))
+
+    @contextmanager
+    def _closing_on_error(self) -> Iterator[None]:
+        """Close the feed after an error. Its view may be ahead of its events, so its readers need a new snapshot."""
+        try:
+            yield
+        except Exception:
             self.close()
-            return
-        if parts := list(differences):
-            self._publish(encode_events(self.index, parts))
+            raise
 
     def _reread_view(self) -> Iterator[bytes]:
         """Reread the whole view, and return the differences as parts of an event."""
@@ -278,7 +290,8 @@ class Feed:
 
     def _index_of(self, instances_index: int) -> int:
         """Return the index that a query for the same instances would report."""
-        return max(1, connect_index(self._visible_store(), instances_index) if self._is_connect else instances_index)
+        index = connect_index(self._visible_store(), instances_index) if self._is_connect else instances_index
+        return max(1, index, restore_index(self._store))
 
     def _is_visible(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
@@ -293,7 +306,6 @@ class Feed:
         while len(self._events) > 1 and (len(self._events) > EVENTS_MAX or self._bytes > self._bytes_per_feed()):
             oldest_event = self._events.popleft()
             self._bytes -= len(oldest_event.data)
-            self._base_index = oldest_event.index
         for reader in self.readers:
             reader.changed.set()
 
@@ -361,19 +373,18 @@ class Feeds:
                 reader.changed.set()
 
     def _open(self, key: Key) -> Feed:
-        timer = self._idle.pop(key, None)
-        if timer is not None:
-            timer.cancel()
         feed = self._feeds.get(key)
         if feed is not None:
             feed.refresh()
-            if not feed.broken:
-                return feed
         elif len(self._feeds) >= FEEDS_MAX:
             self._evict_idle_feed()
-        topic, name, authorizer, peer = key
-        self._feeds[key] = Feed(self._store, topic, name, authorizer, self._bytes_per_feed, peer)
-        return self._feeds[key]
+        if feed is None or feed.broken:
+            topic, name, authorizer, peer = key
+            feed = self._feeds[key] = Feed(self._store, topic, name, authorizer, self._bytes_per_feed, peer)
+        timer = self._idle.pop(key, None)  # only now, so that the feed still expires after an error above
+        if timer is not None:
+            timer.cancel()
+        return feed
 
     def _evict_idle_feed(self) -> None:
         if not self._idle:

@@ -103,9 +103,8 @@ class Subscriptions:
             self._store.watchers.unregister(registration)
 
     async def _stream_events(self, request: SubscribeRequest, feed: Feed, reader: Reader, send: Send) -> None:
-        # A position from before the token's last change was read with other permissions, and cannot be resumed.
-        acl_change_index = permission_basis(self._store, effective_secret(request.token)).changed_at
-        if request.index < max(1, acl_change_index) or not reader.resume(request.index):
+        if not reader.resume(request.index):
+            acl_change_index = permission_basis(self._store, effective_secret(request.token)).changed_at
             index, messages = await run_paced(feed.snapshot())
             if request.index:
                 messages.insert(0, encode_new_snapshot())

@@ -3,6 +3,7 @@
 import asyncio
 import random
 from contextlib import aclosing
+from unittest import mock
 
 import pytest
 from h2.errors import ErrorCodes
@@ -11,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from conformance.vectors.check_rpc_subscribe import PREFACE, commit, copy_store
-from pyconsul_agent.acl.authorizer import MANAGE_ALL
+from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
+from pyconsul_agent.acl.rules import Rules
 from pyconsul_agent.errors import NoPathToDatacenter
 from pyconsul_agent.runtime.rpc import grpc_server, http2
 from pyconsul_agent.runtime.rpc.server import RPCServer
@@ -158,11 +160,53 @@ async def test_subscription_resumes_at_known_index_and_gets_snapshot_at_unknown_
         async with world.subscribe(index=12) as resumed_stream:
             event = await anext(resumed_stream)
             assert (event.index, event.service_health.check_service_node.service.id) == (13, "web3")
-        async with world.subscribe(index=11) as resumed_stream:
-            assert (await anext(resumed_stream)).index == 12
-        async with world.subscribe(index=99) as reset_stream:
-            assert (await anext(reset_stream)).new_snapshot_to_follow
-            assert await snapshot(reset_stream) == (["web1", "web2", "web3"], 13)
+        for index in (11, 99):  # the index at which the feed began, and one that it never had
+            async with world.subscribe(index=index) as reset_stream:
+                assert (await anext(reset_stream)).new_snapshot_to_follow
+                assert await snapshot(reset_stream) == (["web1", "web2", "web3"], 13)
+
+
+def test_reader_with_acl_rules_is_never_resumed():
+    async def main():
+        store = Store()
+        feeds = Feeds(store)
+        with feeds.read(HEALTH, "web", Authorizer(Rules({}, {}), default_allow=True)) as (_, reader):
+            commit(store, [(5, register("web"))])
+            await asyncio.sleep(0)
+            assert len(reader.take()) == 1
+            assert not reader.resume(5)
+        feeds.close()
+
+    run(main())
+
+
+@in_world
+async def test_error_in_a_feed_ends_its_subscriptions_with_a_reset(world):
+    world.write(register("web"), register("web", 2))
+    errors = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["exception"]))
+    async with world.subscribe() as stream:
+        await snapshot(stream)
+        with mock.patch.object(feed_module, "encode_events", side_effect=KeyError("planted")):
+            world.write(deregister("web"))
+            with pytest.raises(GRPCError) as end:
+                await anext(stream)
+    assert end.value.status == Status.ABORTED
+    assert [type(error) for error in errors] == [KeyError]
+    async with world.subscribe() as stream:
+        assert await snapshot(stream) == (["web2"], 13)
+
+
+def test_feed_that_cannot_be_opened_leaves_nothing_behind():
+    async def main():
+        store = Store()
+        feeds = Feeds(store)
+        planted = mock.patch.object(feed_module, "_service_names", side_effect=KeyError("planted"))
+        with planted, pytest.raises(KeyError), feeds.read(HEALTH, "web", MANAGE_ALL):
+            pass
+        assert (len(feeds), len(store.watchers)) == (0, 0)
+
+    run(main())
 
 
 @in_world
