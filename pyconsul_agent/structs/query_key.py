@@ -38,7 +38,7 @@ def query_key(method: Method[Any, Any], request: Any) -> Hashable | None:
 
     Returns None for a request that is too long to keep, or whose text is not valid UTF-8.
     """
-    request = replace(request, token="", allow_stale=False, require_consistent=False)
+    request = replace(request, token="", allow_stale=False, require_consistent=False, must_revalidate=False)
     if request.min_query_index > 1:  # the index of a missing node depends on whether the caller may have seen it
         request = replace(request, min_query_index=2, max_query_time=0)
     try:

@@ -70,6 +70,11 @@ def with_wait(options: QueryT, wait_s: float) -> QueryT:
     return replace(options, max_query_time=max(duration(wait_s), shortest_wait))
 
 
+def without_wait(options: QueryT) -> QueryT:
+    """Return the same query as one that does not block."""
+    return replace(options, min_query_index=0, max_query_time=Duration(0))
+
+
 class QueryMeta(GoStruct, HoldsRows):
     """The metadata common to all read responses: the index, and how up to date the responding server was."""
 

@@ -18,10 +18,8 @@ from pyconsul_agent.env.deadlines import Deadlines
 from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.pacing import WakeQueue
 from pyconsul_agent.errors import NoLeader, RPCError, as_rpc_error
-from pyconsul_agent.record import replace
-from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait
+from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait, without_wait
 from pyconsul_agent.wire import msgpack
 
 Call = Callable[[Method[Any, Any], Any], Coroutine[Any, Any, Any]]
@@ -86,7 +84,7 @@ class SharedBlockingQueries:
             if not isinstance(outcome, _NoReply):
                 return outcome
             if outcome is _NoReply.READ_NOW or now() >= deadline:
-                return await self._call(method, _non_blocking(request))
+                return await self._call(method, without_wait(request))
             request = with_wait(request, deadline - now())
         waiters = self._waiters[key] = {}
         outcome = _NoReply.READ_NOW
@@ -96,16 +94,21 @@ class SharedBlockingQueries:
             finally:
                 del self._waiters[key]
             # A call that returns early with the same index indicates a restore, or servers with a shorter wait limit.
-            has_changed = getattr(reply, "index", 0) != request.min_query_index or now() < deadline
-            if not has_changed:
+            # After a restore, a Consul server responds with the old state, and the next call would block on an index
+            # that no longer exists. So read again, unless the caller is a cache, which does that itself.
+            is_same_index = getattr(reply, "index", 0) == request.min_query_index
+            must_reread = is_same_index and not request.must_revalidate
+            if is_same_index and now() >= deadline:
                 outcome = _NoReply.KEEP_WAITING
-            elif waiters:
+            elif waiters or must_reread:
                 # Followers must not get the first reply. The server may have computed it, a write may then have been
                 # acknowledged, and a follower may have arrived after that write while the reply was still in transit.
                 # It would miss a write that preceded its request. The second call starts after the last follower
                 # joined. If it fails, each follower makes its own call.
                 with suppress(RPCError):
-                    outcome = await self._call(method, _non_blocking(request))
+                    outcome = await self._call(method, without_wait(request))
+                    if must_reread:
+                        reply = outcome
             return reply
         except NoLeader as error:
             # A call of their own would wait for a leader again, and a lock's holder would learn of the outage too late.
@@ -121,7 +124,3 @@ class SharedBlockingQueries:
         finally:
             for waiter in list(waiters):
                 self._wake_queue.wake(partial(waiter.woken.set, outcome))
-
-
-def _non_blocking(request: QueryOptions) -> QueryOptions:
-    return replace(request, min_query_index=0, max_query_time=Duration(0))

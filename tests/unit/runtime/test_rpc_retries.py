@@ -20,3 +20,12 @@ def test_retry_waits_only_for_the_rest_of_the_wait(elapsed_s, rest_s):
 
     with World(1) as world:
         assert wait_s_of(world.run(retry())) == pytest.approx(rest_s, abs=0.01)
+
+
+def test_retry_of_a_cache_refresh_does_not_block():
+    async def retry():
+        request = DCSpecificRequest(min_query_index=7, max_query_time=duration(20.0), must_revalidate=True)
+        return Retries(request, asyncio.get_running_loop().time()).next_request()
+
+    with World(1) as world:
+        assert world.run(retry()).min_query_index == 0
