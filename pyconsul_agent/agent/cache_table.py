@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.requests import QueryOptions
+from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 from pyconsul_agent.wire.msgpack import encode
 
 LAST_GET_TTL_S = 72 * 3600.0
@@ -35,6 +35,7 @@ SIZE_SAMPLE_ROWS = 8
 """The number of rows that are sampled to estimate the size of a longer list."""
 BACKOFF_FAILURES_MIN = 3
 BACKOFF_MAX_S = 60.0
+_META_FIELDS = frozenset(spec.name for spec in fields(QueryMeta))
 
 
 class CacheLimits(Record):
@@ -76,10 +77,12 @@ class CacheEntry(MutableRecord, eq=False):
     valid: bool = False
     index: int = 0
     highest_index: int = 0
-    """The highest index seen, which exceeds `index` after a restore.
+    """The highest index seen, which exceeds `index` after a recovery, or a restore that did not raise the indexes.
 
     A client that blocks on an index up to this one then holds an obsolete reply.
     """
+    corrections: int = 0
+    """How often the rows have changed without a higher index. That also ends the wait of a blocking query."""
     weight: int = BYTES_PER_ENTRY
     error: ConsulError | None = None
     fetched_at: float = 0.0
@@ -91,6 +94,14 @@ class CacheEntry(MutableRecord, eq=False):
         """Return the value's age. A refreshed value ages only while its refresh is failing."""
         start_time = self.lost_contact_at if self.refreshed else self.fetched_at
         return 0.0 if start_time is None else max(0.0, now - start_time)
+
+    def is_in_use(self, now: float) -> bool:
+        """Return whether a caller has requested the entry recently, or may still be waiting for it."""
+        return now - self.used_at < IN_USE_S
+
+    def has_rows_of(self, reply: object) -> bool:
+        """Return whether the value equals this reply, apart from the index and the other query metadata."""
+        return self.valid and _rows(self.value) == _rows(reply)
 
     def satisfies(self, options: QueryOptions, now: float, *, first: bool) -> bool:
         """Return whether the value satisfies the request. `first` is False once the caller has waited for a fetch."""
@@ -159,6 +170,8 @@ class CacheTable:
 
     def store_value(self, entry: CacheEntry, value: object, index: int, now: float) -> list[CacheEntry]:
         """Store a fetched value. Return the evicted entries, which may include this one."""
+        if entry.refreshed and entry.valid and index <= entry.index and not entry.has_rows_of(value):
+            entry.corrections += 1
         entry.value = value
         entry.valid = True
         entry.index = max(index, 1)
@@ -191,6 +204,14 @@ class CacheTable:
             if entry.highest_index:
                 self._highest_indexes.put(entry.key, entry.highest_index)
 
+    def note_served_index(self, key: bytes, index: int) -> None:
+        """Record the index of a reply that a caller has fetched itself, because its entry was evicted."""
+        entry = self._entries.get(key)
+        if entry is not None:
+            entry.highest_index = max(entry.highest_index, index)
+        else:
+            self._highest_indexes.put(key, max(self._highest_indexes.get(key) or 0, index))
+
     def expire(self, now: float) -> list[CacheEntry]:
         """Remove and return the entries that have not been used for `LAST_GET_TTL_S`."""
         expired_entries: list[CacheEntry] = []
@@ -212,7 +233,7 @@ class CacheTable:
             oldest_entry = next(iter(self._entries.values()))
             self.drop(oldest_entry)
             evicted_entries.append(oldest_entry)
-            if now - oldest_entry.used_at < IN_USE_S:
+            if oldest_entry.is_in_use(now):
                 self._on_overflow()
         return evicted_entries
 
@@ -223,6 +244,13 @@ class CacheTable:
         if entry.fetch_limit.take(now):
             return 0.0
         return entry.fetch_limit.wait_s(1.0) if rate > 0 else BACKOFF_MAX_S
+
+
+def _rows(reply: object) -> object:
+    """Return the content of a reply without its query metadata."""
+    if not isinstance(reply, QueryMeta):
+        return reply
+    return [getattr(reply, spec.name) or None for spec in fields(reply) if spec.name not in _META_FIELDS]
 
 
 def estimate_encoded_size(value: object) -> int:

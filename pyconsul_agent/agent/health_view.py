@@ -18,14 +18,21 @@ STREAMING_BACKEND = 1
 INSTANCES_MAX = 100_000
 
 
+def can_be_streamed(request: ServiceSpecificRequest) -> bool:
+    """Return whether a subscription can serve the request.
+
+    Subscriptions do not cover gateways, sorting by distance, config entries or peers.
+    """
+    return not (request.ingress or request.source.node or request.merge_central_config or request.peer_name)
+
+
 class HealthView:
     """The instances of one service that match a query. Applies the filters that a server would apply.
 
-    `served_index` is the index of a reply that callers already have. The constructor raises ValueError for an invalid
-    filter expression.
+    A view lasts for one subscription. The constructor raises ValueError for an invalid filter expression.
     """
 
-    def __init__(self, request: ServiceSpecificRequest, served_index: int = 0) -> None:
+    def __init__(self, request: ServiceSpecificRequest) -> None:
         self._request = request
         if request.connect or not request.tag_filter:
             self._tags = []
@@ -40,40 +47,28 @@ class HealthView:
         self.complete = False
         """Whether a full snapshot has arrived. Until then, the view must not be served."""
         self.index = 0
-        self.awaited_index = served_index
-        """The index that was served before the current snapshot, until the view has reached it. Otherwise 0."""
-
-    @property
-    def is_behind(self) -> bool:
-        """Whether the view is complete, but older than a reply that callers already have."""
-        return self.complete and self.index < self.awaited_index
 
     @property
     def subscribe_request(self) -> SubscribeRequest:
-        """The subscription request, which resumes from the last index if there is one."""
+        """The subscription request. It never resumes from an index, so the server starts with a snapshot.
+
+        An index does not prove that the next server has the same rows. That server may filter with another
+        `default_policy`, or may have reused the index after a recovery.
+        """
         request = self._request
         topic = Topic.SERVICE_HEALTH_CONNECT if request.connect else Topic.SERVICE_HEALTH
         return SubscribeRequest(
-            topic=topic,
-            key=request.service_name,
-            token=request.token,
-            datacenter=request.datacenter,
-            index=self.index if self.complete else 0,
+            topic=topic, key=request.service_name, token=request.token, datacenter=request.datacenter
         )
 
-    def reset(self) -> None:
-        """Clear the view, because the servers' state was replaced. The next snapshot may have any index."""
-        self._rows.clear()
-        self.complete = False
-        self.index = 0
-        self.awaited_index = 0
-
     def apply(self, event: SubscribeEvent) -> bool:
-        """Apply an event, and return whether there is a new reply. Raises DecodeError for an invalid event."""
+        """Apply an event, and return whether there is a new reply.
+
+        Raises DecodeError for an invalid event. The view may then hold part of a batch, and must be discarded.
+        """
         if event.new_snapshot_to_follow:
-            served_index = max(self.awaited_index, self.index)
-            self.reset()
-            self.awaited_index = served_index
+            self._rows.clear()
+            self.complete = False
             return False
         if event.end_of_snapshot:
             self.complete = True
@@ -86,8 +81,6 @@ class HealthView:
             return False
         # An index of 0 would make callers poll in a busy loop.
         self.index = max(1, event.index)
-        if not self.is_behind:
-            self.awaited_index = 0
         return True
 
     def reply(self) -> IndexedCheckServiceNodes:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from pyconsul_agent.agent import cache
+from pyconsul_agent.agent.health_view import can_be_streamed
 from pyconsul_agent.env.large_reads import run_in_turn
 from pyconsul_agent.errors import UnknownMethod
 from pyconsul_agent.interfaces.http.agent_view import check_json
@@ -151,7 +152,7 @@ class Health(CachingHandlers):
         compat: a client agent does the same. A server uses a blocking query, with an identical response.
         """
         can_wait = rpc_request.use_cache or rpc_request.min_query_index > 0
-        return self._defaults.use_streaming and can_wait and cache.can_be_streamed(rpc_request)
+        return self._defaults.use_streaming and can_wait and can_be_streamed(rpc_request)
 
     def _checks_response(self, request: Request, reply: IndexedHealthChecks, options: QueryOptions) -> Response:
         checks = reply.health_checks or ()

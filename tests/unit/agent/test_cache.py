@@ -9,9 +9,17 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, cache_key
-from pyconsul_agent.agent.cache_table import BYTES_PER_ENTRY, LAST_GET_TTL_S, CacheLimits, estimate_encoded_size
+from pyconsul_agent.agent.cache_outages import PROBE_INTERVAL_S
+from pyconsul_agent.agent.cache_refresh import LEADER_READS_MAX
+from pyconsul_agent.agent.cache_table import (
+    BYTES_PER_ENTRY,
+    IN_USE_S,
+    LAST_GET_TTL_S,
+    CacheLimits,
+    estimate_encoded_size,
+)
 from pyconsul_agent.env.cache_budget import BUDGET_BYTES_MAX, CacheBudget
-from pyconsul_agent.errors import RPCError
+from pyconsul_agent.errors import PermissionDenied, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceNode
@@ -175,6 +183,7 @@ async def test_blocking_read_waits_for_index_or_timeout(cache, servers):
 @scenario()
 async def test_failing_refresh_backs_off_while_cached_value_ages(cache, servers):
     await get_first_node(cache)
+    await asyncio.sleep(IN_USE_S - 1)  # an entry that is in use is also probed
     servers.error = RPCError("No known Consul servers")
     servers.wake()
     await asyncio.sleep(300)
@@ -410,33 +419,182 @@ def test_large_response_size_is_estimated_by_sampling():
     assert estimate_encoded_size(large_response) == pytest.approx(len(encode(large_response)), rel=0.1, abs=200)
 
 
-async def fail_refresh_once(cache, servers, next_index):
-    """Cache index 5, and let its refresh fail. Return when it has reached a server that is at `next_index`."""
-    await get_first_node(cache)
-    await asyncio.sleep(2)
-    original_call = servers.call
+class Cluster:
+    """A follower that serves stale reads, and a leader that serves the others."""
 
-    async def call_next_server(method, request):
-        servers.error, servers.index, servers.call = None, next_index, original_call
-        return await original_call(method, request)
+    def __init__(self, follower):
+        self.follower = follower
+        self.leader = Servers()
+        self.stale_call = follower.call
+        follower.call = self.call
 
-    servers.error, servers.call = RPCError("connection lost"), call_next_server
-    servers.wake()
-    await asyncio.sleep(caches.CATCH_UP_S / 2)
-    assert servers.error is None
+    async def call(self, method, request):
+        return await (self.stale_call if request.allow_stale else self.leader.call)(method, request)
+
+    async def move_to_server_at(self, index):
+        """Interrupt the waiting refreshes, which then reach a server with another index."""
+        await asyncio.sleep(2)
+        self.follower.write(index)
+        await asyncio.sleep(0.01)
 
 
 @scenario()
-async def test_refresh_after_an_error_waits_for_a_lagging_server(cache, servers):
-    await fail_refresh_once(cache, servers, next_index=4)
-    assert (await get_first_node(cache))[0] == "n5"
+async def test_lagging_server_does_not_take_a_cached_reply_back(cache, servers):
+    cluster = Cluster(servers)
+    await get_first_node(cache)
+    await cluster.move_to_server_at(3)
+    await asyncio.sleep(60)
+    assert await get_first_node(cache) == ("n5", hit())
+    assert len(cluster.leader.asked) <= 2
     servers.write(6)
     await asyncio.sleep(0.01)
     assert await get_first_node(cache) == ("n6", hit())
 
 
 @scenario()
-async def test_refresh_after_an_error_accepts_a_server_that_stays_behind(cache, servers):
-    await fail_refresh_once(cache, servers, next_index=4)
-    await asyncio.sleep(caches.CATCH_UP_S)
-    assert await get_first_node(cache) == ("n4", hit())
+async def test_lower_index_is_accepted_once_the_leader_confirms_it(cache, servers):
+    cluster = Cluster(servers)
+    await get_first_node(cache)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5))
+    cluster.leader.index, cluster.leader.error = 3, RPCError("No cluster leader")
+    await cluster.move_to_server_at(3)
+    await asyncio.sleep(200)
+    assert await get_first_node(cache) == ("n5", hit(200))
+    assert not watcher.done()
+    cluster.leader.error = None
+    assert await asyncio.wait_for(watcher, 2) == ("n3", MISS)
+    assert await get_first_node(cache) == ("n3", hit())
+
+
+@scenario()
+async def test_entry_is_dropped_if_the_leader_refuses_its_token(cache, servers):
+    cluster = Cluster(servers)
+    await get_first_node(cache)
+    cluster.leader.error = PermissionDenied()
+    await cluster.move_to_server_at(3)
+    assert len(cache) == 0
+
+
+@scenario()
+async def test_entry_is_dropped_after_a_defect_in_its_leader_read(cache, servers):
+    cluster = Cluster(servers)
+    await get_first_node(cache)
+    cluster.leader.error = KeyError("planted")
+    await cluster.move_to_server_at(3)
+    assert len(cache) == 0
+
+
+@scenario()
+async def test_denied_refresh_does_not_keep_its_rows(cache, servers):
+    await get_first_node(cache)
+    servers.error = PermissionDenied()
+    servers.wake()
+    await asyncio.sleep(1)
+    with pytest.raises(PermissionDenied):
+        await get_first_node(cache)
+
+
+@scenario(entries_max=1)
+async def test_recreated_entry_does_not_go_back_unless_there_is_no_leader(cache, servers):
+    cluster = Cluster(servers)
+    await get_first_node(cache)
+    await get_first_node(cache, service_name="another")
+    servers.write(3)
+    assert await get_first_node(cache) == ("n5", MISS)
+    await get_first_node(cache, service_name="a third")
+    cluster.leader.error = RPCError("No cluster leader")
+    assert await get_first_node(cache) == ("n3", MISS)
+
+
+@scenario(entries_max=1)
+async def test_watcher_of_an_evicted_entry_does_not_go_back(cache, servers):
+    cluster = Cluster(servers)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5))
+    await asyncio.sleep(1)
+    await get_first_node(cache, service_name="another")
+    cluster.leader.write(8)
+    assert await watcher == ("n8", MISS)
+    assert await get_first_node(cache) == ("n8", MISS)
+
+
+@scenario()
+async def test_leader_reads_in_flight_are_limited(cache, servers):
+    cluster = Cluster(servers)
+    for number in range(50):
+        await get_first_node(cache, service_name=f"s{number}")
+    started_reads = []
+
+    async def slow_call(method, request):
+        started_reads.append(request)
+        await asyncio.sleep(5)
+        return IndexedServiceNodes(index=3, service_nodes=(ServiceNode(node="n3"),))
+
+    cluster.leader.call = slow_call
+    await cluster.move_to_server_at(3)
+    assert len(started_reads) == LEADER_READS_MAX
+    await asyncio.sleep(40)
+    assert {(await get_first_node(cache, service_name=f"s{number}"))[0] for number in range(50)} == {"n3"}
+
+
+@scenario()
+async def test_early_reply_with_the_old_state_is_read_again(cache, servers):
+    """That is how a Consul server ends a blocking query when it restores a snapshot."""
+    await get_first_node(cache)
+    original_call = servers.call
+
+    async def restore_while_waiting(method, request):
+        servers.call = original_call
+        reply = await original_call(method, replace(request, min_query_index=0))
+        servers.index = 3
+        return reply
+
+    servers.call = restore_while_waiting
+    servers.write(6)
+    await asyncio.sleep(0.1)
+    assert await get_first_node(cache) == ("n3", hit())
+
+
+async def start_outage(cache, servers, entry_count):
+    for number in range(entry_count):
+        await get_first_node(cache, service_name=f"s{number}")
+    servers.error = RPCError("connection refused")
+    servers.wake()
+    await asyncio.sleep(300)
+
+
+@scenario()
+async def test_entries_are_current_soon_after_an_outage(cache, servers):
+    await start_outage(cache, servers, 20)
+    servers.error, servers.index = None, 9
+    await asyncio.sleep(PROBE_INTERVAL_S + 0.1)
+    assert {(await get_first_node(cache, service_name=f"s{number}"))[0] for number in range(20)} == {"n9"}
+
+
+@scenario()
+async def test_outage_adds_one_probe_a_second_while_the_cache_is_in_use(cache, servers):
+    await start_outage(cache, servers, 20)
+
+    async def count_calls(span_s):
+        servers.asked.clear()
+        await asyncio.sleep(span_s)
+        return len(servers.asked)
+
+    retries_max = 20 * 2  # each entry's own backoff is at least a minute
+    assert 120 <= await count_calls(120) <= 120 + retries_max
+    await asyncio.sleep(IN_USE_S)
+    assert await count_calls(120) <= retries_max
+
+
+@scenario()
+async def test_entry_that_keeps_failing_does_not_hide_the_end_of_an_outage(cache, servers):
+    await start_outage(cache, servers, 3)
+    original_call = servers.call
+
+    async def fail_one_query(method, request):
+        if request.service_name == "s0":
+            raise RPCError("the query is broken")
+        return await original_call(method, request)
+
+    servers.error, servers.index, servers.call = None, 9, fail_one_query
+    await asyncio.sleep(2 * PROBE_INTERVAL_S + 0.1)
+    assert [(await get_first_node(cache, service_name=f"s{number}"))[0] for number in range(3)] == ["n5", "n9", "n9"]

@@ -2,28 +2,31 @@
 
 import asyncio
 import random
-from contextlib import asynccontextmanager
+from contextlib import aclosing, asynccontextmanager
 
 import pytest
 
-from conformance.vectors.check_rpc_subscribe import copy_store
+from conformance.vectors.check_rpc_subscribe import commit, copy_store
 from pyconsul_agent.agent import cache as caches
-from pyconsul_agent.agent.cache import CATCH_UP_S, STREAM_IDLE_S, STREAM_RETRY_S, Cache
+from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.cache_refresh import REFRESH_WAIT_S, SNAPSHOT_TIMEOUT_S, STREAM_IDLE_S, STREAM_RETRY_S
 from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
 from pyconsul_agent.agent.health_view import HealthView
 from pyconsul_agent.client.streaming import NO_GRPC_RETRY_S, StreamingClient
-from pyconsul_agent.errors import DecodeError, NoServers, RPCError
+from pyconsul_agent.errors import DecodeError, NoLeader, NoServers, RPCError
 from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.server import RPCServer
 from pyconsul_agent.state import health
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.subscribe import EventBatch, ServiceHealthUpdate, SubscribeEvent, Topic
+from pyconsul_agent.wire.grpc import GRPCError, Status
 from tests.support.memory_net import Clock, MemoryNet, run
 from tests.unit.server.subscribe_support import SERVER, World, deregister, register
 
@@ -147,13 +150,26 @@ async def test_subscription_survives_restore(agent):
     agent.write(register("web", 2))
     await asyncio.sleep(0.1)
     agent.store.restore(old)
-    await asyncio.sleep(CATCH_UP_S / 2)
+    await asyncio.sleep(0.5)
     assert await agent.get() == (["web1"], 11, 1, True)
-    assert agent.asked == []
+    assert [request.allow_stale for request in agent.asked] == [False]
 
 
 @with_agent
-async def test_subscription_resumes_on_other_server_at_same_index(agent):
+async def test_every_restore_is_followed_by_a_new_subscription(agent):
+    agent.write(register("web"))
+    await agent.get()
+    saved = copy_store(agent.store)
+    for number in range(2, 8):
+        agent.write(register("web", number))
+        await asyncio.sleep(SNAPSHOT_TIMEOUT_S + 1)
+        agent.store.restore(copy_store(saved))
+        await asyncio.sleep(0.5)
+        assert await agent.get() == (["web1"], 11, 1, True)
+
+
+@with_agent
+async def test_subscription_continues_at_another_server(agent):
     agent.write(register("web"))
     await agent.get()
     second = RPCServer(MemoryNet("127.0.0.3", agent.network), Clock(), agent.log, None, grpc=agent.streaming.serve)
@@ -205,29 +221,103 @@ async def test_lagging_server_does_not_take_callers_back(agent):
 
 
 @with_agent
-async def test_older_state_is_accepted_when_its_subscription_ends(agent):
+async def test_older_state_is_not_accepted_without_a_leader(agent):
     agent.write(register("web"), register("web", 2))
     await agent.get()
-    async with moved_to_older_server(agent):
+    agent.error = NoLeader()
+    async with moved_to_older_server(agent) as rebuilt:
+        await asyncio.sleep(300)
         assert (await agent.get())[:2] == (["web1", "web2"], 12)
-        agent.streams.forget(agent.servers.pop())
-        await asyncio.sleep(0.01)
-        assert (await agent.get())[:2] == (["web1"], 11)
+        agent.error, agent.store = None, rebuilt.store
+        await asyncio.sleep(2)
+        assert await agent.get() == (["web1"], 11, 1, True)
 
 
 @with_agent
-async def test_server_that_stays_behind_is_followed_even_if_it_keeps_changing(agent):
+async def test_rebuilt_cluster_with_lower_indexes_is_followed(agent):
     agent.write(*(register("web", number) for number in range(1, 20)))
     await agent.get()
+    agent.store = Store()
+    commit(agent.store, [(11, register("web"))])
     async with moved_to_older_server(agent) as rebuilt:
-        for number in (2, 3, 4):
-            rebuilt.write(register("web", number))
-            await asyncio.sleep(CATCH_UP_S * 0.4)
-        assert await agent.get() == (["web1", "web2", "web3", "web4"], 14, 1, True)
-        rebuilt.write(deregister("web"))
+        assert await agent.get() == (["web1"], 11, 1, True)
+        rebuilt.write(register("web", 2))
         await asyncio.sleep(0.01)
-        assert await agent.get() == (["web2", "web3", "web4"], 15, 1, True)
+        assert await agent.get() == (["web1", "web2"], 12, 1, True)
+        assert len(agent.asked) == 1
+
+
+@with_agent
+async def test_server_that_catches_up_causes_one_leader_read_a_second(agent):
+    agent.write(*(register("web", number) for number in range(1, 200)))
+    newest = (await agent.get())[:2]
+    async with moved_to_older_server(agent) as follower:
+        for number in range(2, 101):
+            follower.write(register("web", number))
+            await asyncio.sleep(0.025)
+        assert (await agent.get())[:2] == newest
+        assert len(agent.asked) == 3
+
+
+@with_agent
+async def test_equal_rows_with_a_lower_index_need_no_leader(agent):
+    agent.write(register("web"), register("web", 2), deregister("web", 2))
+    await agent.get()
+    async with moved_to_older_server(agent) as follower:
+        assert await agent.get() == (["web1"], 13, 1, True)
         assert agent.asked == []
+        follower.write(register("web", 2))  # the follower passes through a state that callers have left behind
+        await asyncio.sleep(0.01)
+        assert (await agent.get())[:2] == (["web1"], 13)
+
+
+@with_agent
+async def test_other_rows_at_the_same_index_wake_a_watcher(agent):
+    agent.write(register("web", 2))
+    watcher = asyncio.create_task(agent.get(min_query_index=11))
+    await asyncio.sleep(1)
+    async with moved_to_older_server(agent):
+        assert (await asyncio.wait_for(watcher, 1))[:2] == (["web1"], 11)
+
+
+@with_agent
+async def test_fallback_to_an_rpc_wakes_no_watcher(agent):
+    agent.write(register("web", status="passing", tags=("a",)), register("web", 2, node="N0"))
+    watcher = asyncio.create_task(agent.get(min_query_index=12))
+    await asyncio.sleep(1)
+    agent.streams.forget(agent.servers.pop())
+    await asyncio.sleep(5)
+    assert (await agent.get())[1:3] == (12, 0)
+    assert not watcher.done()
+    watcher.cancel()
+
+
+class BreakingOnce:
+    """A subscriber whose first subscription fails after `event_count` events. `meanwhile` is called at that moment."""
+
+    def __init__(self, streams, event_count, error, meanwhile):
+        self.streams, self.event_count, self.error, self.meanwhile = streams, event_count, error, meanwhile
+
+    async def subscribe(self, request):
+        async with aclosing(self.streams.subscribe(request)) as messages:
+            async for message in messages:
+                if self.event_count == 0:
+                    self.event_count = -1
+                    self.meanwhile()
+                    raise self.error
+                self.event_count -= 1
+                yield message
+
+
+@pytest.mark.parametrize("error", [GRPCError(Status.UNAVAILABLE, "reset"), DecodeError("damaged")], ids=str)
+def test_broken_snapshot_leaves_no_removed_instance(error):
+    async def scenario(agent):
+        agent.write(register("web"), register("web", 2))
+        subscriber = BreakingOnce(agent.streams, 1, error, lambda: agent.write(deregister("web")))
+        agent.cache = Cache(agent, Clock(), random.Random(3), agent.log, subscriber=subscriber)
+        assert (await agent.get())[:3] == (["web2"], 13, 1)
+
+    with_agent(scenario)()
 
 
 @without_grpc
@@ -266,7 +356,7 @@ async def test_non_streamable_calls_block_for_full_wait(agent):
     agent.write(register("web"))
     await agent.get(ingress=True)
     await asyncio.sleep(1)
-    assert seconds(agent.asked[-1].max_query_time) == caches.REFRESH_WAIT_S
+    assert seconds(agent.asked[-1].max_query_time) == REFRESH_WAIT_S
 
 
 @with_agent
@@ -361,9 +451,8 @@ def test_view_is_published_only_after_end_of_snapshot():
     assert not view.apply(event(5))
     assert (view.subscribe_request.index, view.subscribe_request.topic) == (0, Topic.SERVICE_HEALTH)
     assert view.apply(SubscribeEvent(index=5, end_of_snapshot=True))
-    assert (view.subscribe_request.index, len(view.reply().nodes)) == (5, 1)
+    assert (view.index, len(view.reply().nodes)) == (5, 1)
     assert not view.apply(SubscribeEvent(new_snapshot_to_follow=True))
-    assert view.subscribe_request.index == 0
     assert view.apply(SubscribeEvent(index=0, end_of_snapshot=True))
     assert (view.index, view.reply().nodes) == (1, None)
 
