@@ -165,8 +165,17 @@ class SimNetwork:
         target = self.find(b)
         self._blocked_ports[source.name, target.name, port] = None
         if include_established:
-            for end in self._connection_ends(source, target, port):
-                self.call_later(0.0, end.receive, RST)
+            self.reset_connections(source, target, port)
+
+    def unblock_port(self, a: str | SimHost, b: str | SimHost, port: int) -> None:
+        """Undo `block_port`, if the port is blocked."""
+        self._blocked_ports.pop((self.find(a).name, self.find(b).name, port), None)
+        self.changed()
+
+    def reset_connections(self, a: str | SimHost, b: str | SimHost, port: int) -> None:
+        """Reset the connections that `a` has now to a port on `b`, at both ends."""
+        for end in self._connection_ends(self.find(a), self.find(b), port):
+            self.call_later(0.0, end.receive, RST)
 
     def stall_connections(self, a: str | SimHost, b: str | SimHost, port: int) -> None:
         """Silently drop the packets of the connections that `a` has now to a port on `b`."""
