@@ -242,7 +242,7 @@ class Cache:
         wait_s = wait_s_of(request)
         deadline = asyncio.get_running_loop().time() + wait_s
         while True:
-            if slot.entry.valid and slot.entry.index < request.min_query_index <= slot.entry.highest_index:
+            if slot.entry.has_lost(request.min_query_index):
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             try:
                 # A timeout needs a cached value to return. The first fetch relies on the RPC's own timeout.

@@ -296,15 +296,14 @@ class Refresher:
     def _accept(self, slot: FetchSlot, reply: Any) -> None:
         """Store the reply to a stale read, unless that might take the entry's callers back in time."""
         entry = slot.entry
-        # A new entry may replace an evicted one, whose callers are still watching.
-        served_index = entry.index if entry.valid else entry.highest_index
-        if not entry.refreshed or max(1, _index_of(reply)) >= served_index:
+        if not entry.refreshed or max(1, _index_of(reply)) >= max(entry.index, entry.awaited_index):
             slot.end_leader_check()
+            entry.awaited_index = 0
             self._store(slot, reply)
             return
         entry.error = None
         entry.failures = 0
-        if entry.has_rows_of(reply):
+        if not entry.awaited_index and entry.has_rows_of(reply):
             # Servers of different releases may report different indexes for the same rows. The entry keeps the higher
             # one, because a lagging server may also be about to pass through other rows on its way there.
             slot.end_leader_check()
@@ -371,11 +370,13 @@ class Refresher:
             return True
         except (ConsulError, TimeoutError) as error:
             self._log.debug("Cannot ask the leader about an older response", kind=slot.kind, error=str(error))
-            if not entry.valid:
+            if not entry.valid or entry.index < older_reply.index:
+                # The entry replaces an evicted one, and has nothing better. Watchers with a higher index keep waiting.
                 self._store(slot, older_reply)
             if entry.lost_contact_at is None:
                 entry.lost_contact_at = self._clock.monotonic()
             return False
+        entry.awaited_index = 0
         # If the server was not lagging, its own reply also keeps the headers that name its backend.
         self._store(slot, older_reply if reply.index == older_reply.index else reply)
         return True

@@ -81,6 +81,8 @@ class CacheEntry(MutableRecord, eq=False):
 
     A client that blocks on an index up to this one then holds an obsolete reply.
     """
+    awaited_index: int = 0
+    """The index that callers had before the entry was evicted, until it is reached or the leader has responded."""
     corrections: int = 0
     """How often the rows have changed without a higher index. That also ends the wait of a blocking query."""
     weight: int = BYTES_PER_ENTRY
@@ -98,6 +100,10 @@ class CacheEntry(MutableRecord, eq=False):
     def is_in_use(self, now: float) -> bool:
         """Return whether a caller has requested the entry recently, or may still be waiting for it."""
         return now - self.used_at < IN_USE_S
+
+    def has_lost(self, index: int) -> bool:
+        """Return whether this index was served earlier, and the leader has since reported a lower one."""
+        return self.valid and not self.awaited_index and self.index < index <= self.highest_index
 
     def has_rows_of(self, reply: object) -> bool:
         """Return whether the value equals this reply, apart from the index and the other query metadata."""
@@ -163,7 +169,7 @@ class CacheTable:
         """Add an entry without a value. Return it, and the entries that were evicted to make room."""
         fetch_limit = TokenBucket(self._limits.entry_fetch_rate, self._limits.entry_fetch_max_burst, now)
         entry = CacheEntry(key, is_refreshed, fetch_limit, now)
-        entry.highest_index = self._highest_indexes.pop(key, 0)
+        entry.highest_index = entry.awaited_index = self._highest_indexes.pop(key, 0)
         self._entries[key] = entry
         self._add_bytes(entry.weight)
         return entry, self._evict_entries(now)
@@ -207,10 +213,10 @@ class CacheTable:
     def note_served_index(self, key: bytes, index: int) -> None:
         """Record the index of a reply that a caller has fetched itself, because its entry was evicted."""
         entry = self._entries.get(key)
-        if entry is not None:
-            entry.highest_index = max(entry.highest_index, index)
-        else:
+        if entry is None:
             self._highest_indexes.put(key, max(self._highest_indexes.get(key) or 0, index))
+        elif index > entry.highest_index:
+            entry.highest_index = entry.awaited_index = index
 
     def expire(self, now: float) -> list[CacheEntry]:
         """Remove and return the entries that have not been used for `LAST_GET_TTL_S`."""

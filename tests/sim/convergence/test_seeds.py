@@ -140,7 +140,7 @@ async def scenario(judge):
     await lab.cluster.stop()
 
 
-SEEDS = [*seed_params([6, 7, 8], pytest.mark.gate, long=60), *seed_params([9, 11], pytest.mark.heavy, long=0)]
+SEEDS = [*seed_params([6, 7, 8], pytest.mark.gate, long=60), *seed_params([9, 11, 1015], pytest.mark.heavy, long=0)]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

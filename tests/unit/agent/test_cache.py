@@ -504,6 +504,13 @@ async def test_recreated_entry_does_not_go_back_unless_there_is_no_leader(cache,
     await get_first_node(cache, service_name="a third")
     cluster.leader.error = RPCError("No cluster leader")
     assert await get_first_node(cache) == ("n3", MISS)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5))
+    servers.write(4)
+    await asyncio.sleep(30)
+    assert (await get_first_node(cache))[0] == "n4"
+    assert not watcher.done()
+    cluster.leader.index, cluster.leader.error = 4, None
+    assert await asyncio.wait_for(watcher, 3) == ("n4", MISS)
 
 
 @scenario(entries_max=1)
