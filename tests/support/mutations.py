@@ -46,6 +46,8 @@ SUITES = {
     "encoded replies": ("server/test_encoded_replies",),
     "watchers": ("../sim/http/test_watchers",),
     "subscriptions": ("server/test_subscribe",),
+    "cache": ("agent/test_cache", "agent/test_streaming"),
+    "restore index": ("../sim/ops/backups/test_restore_index",),
     "waits": ("../sim/shortcuts/test_shared_calls",),
     "writes": (
         "state/test_write_shortcut_commands",
@@ -218,7 +220,7 @@ MUTANTS = (
     Mutant("own_reads_not_proven", "server/dispatch.py", "                if not self._consistency.is_current():\n                    await self._consistency.confirm()\n", "", "server"),
     Mutant("reply_kept_across_a_restore", "state/read_log.py", "self._is_outdated or store.generation != self._store_generation", "self._is_outdated", "query cache"),
     Mutant("shared_call_left_too_early", "runtime/rpc/session.py", "(call := unsent.get((name, body))) is not None:", "(call := unsent.get((name, body)) or next((sent for sent in self._deadlines if sent.name == name == 'KVS.Get'), None)) is not None:", "reads"),
-    Mutant("late_watcher_given_an_old_reply", "runtime/rpc/shared_waits.py", "outcome = await self._call(method, _non_blocking(request))", "outcome = reply", "waits"),
+    Mutant("late_watcher_given_an_old_reply", "runtime/rpc/shared_waits.py", "outcome = await self._call(method, without_wait(request))", "outcome = reply", "waits"),
     Mutant("row_answered_after_the_lease", "server/dispatch.py", "return self._consistency.is_current() and", "return self._leadership.is_leader and", "reads"),
     Mutant("writes_repeated_by_the_forwarder", "server/dispatch.py", "is_read=endpoint.method.is_repeatable", "is_read=True", "server"),
     Mutant("shortcut_shows_other_flags", "interfaces/http/server/key_reads.py", "        row.flags,\n", "        row.flags // 2,\n", "shortcuts"),
@@ -449,6 +451,14 @@ MUTANTS = (
     Mutant("held_update_has_no_bound", "agent/checks/runners.py", "if self._held_count and self.age_s < self.ttl_s + RESTART_GRACE_S:", "if self._held_count:", "failing work"),
     Mutant("lost_reply_keeps_its_caller_waiting", "runtime/rpc/served_streams.py", "            self._stream.reset()\n", "", "failing requests"),
     Mutant("lost_frames_keep_their_connection", "runtime/rpc/mux.py", "                transport.abort()\n                raise\n", "                raise\n", "failing requests"),
+    # --- convergence --------------------------------------------------------------------------------------------
+    Mutant("cache_follows_a_lagging_server", "agent/cache_refresh.py", ">= max(entry.index, entry.awaited_index):", ">= 0:", "cache"),
+    Mutant("cache_blocks_after_an_early_reply", "agent/cache_refresh.py", "if entry.error is None and has_ended_early:", "if False:", "cache"),
+    Mutant("end_of_an_outage_goes_unnoticed", "agent/cache_outages.py", "if await self._probe_succeeds(reads):", "if False:", "cache"),
+    Mutant("failed_feed_stays_open", "server/feeds.py", "            self.close()\n            raise\n", "            raise\n", "subscriptions"),
+    Mutant("filtered_view_is_resumed", "server/feeds.py", "if self.rights is not MANAGE_ALL:\n", "if False:\n", "subscriptions"),
+    Mutant("restore_leaves_no_index", "fsm/machine.py", "return stream.restore_record(index)", 'return b""', "restore index"),
+    Mutant("key_reports_the_restore_index", "server/endpoints/kvs.py", "keeps_index=True", "keeps_index=False", "restore index"),
     # --- hangs --------------------------------------------------------------------------------------------------
     Mutant("unkillable_programs_pile_up", "agent/checks/programs.py", "if await self._is_blocked(key, timeout_s):", "if False:", "unkillable"),
     Mutant("daemon_blocks_its_check", "env/real_process.py", "if not was_running:", "if False:", "unkillable"),
