@@ -8,6 +8,7 @@ from functools import partial
 from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import Origins, add_error_locations
+from pyconsul_agent.config.secret_files import current_secrets, loaded_secrets
 from pyconsul_agent.config.sources import current_files
 from pyconsul_agent.env.base import Env, Worker
 from pyconsul_agent.env.timeouts import sleep
@@ -18,7 +19,7 @@ CHECK_INTERVAL_S = 10.0
 
 
 class ConfigCheck:
-    """Reads the configuration and TLS files regularly, and validates them when they have changed. It applies nothing.
+    """Reads the configuration, secret and TLS files regularly, and validates them after a change. It applies nothing.
 
     `reread` and `load_tls` load the files as startup does, and raise ConfigError. The files are read in a dedicated
     thread, so a hung file system delays nothing else.
@@ -45,7 +46,8 @@ class ConfigCheck:
             return
         worker = self._worker = self._worker or self._env.blocking.worker("configuration check", may_abandon=True)
         if self._validated_files is None:
-            self._validated_files = tuple(self._options.origins.files), await worker(self._tls_files)
+            origins = self._options.origins
+            self._validated_files = (tuple(origins.files), loaded_secrets(origins)), await worker(self._tls_files)
         while True:
             await sleep(CHECK_INTERVAL_S)
             try:
@@ -66,8 +68,9 @@ class ConfigCheck:
         files = self._env.files
         return bool(origins.paths) and all(files.is_file(path) or files.is_dir(path) for path in origins.paths)
 
-    def _config_files(self) -> tuple[tuple[str, str], ...]:
-        return current_files(self._options.origins, self._env.files)
+    def _config_files(self) -> object:
+        origins = self._options.origins
+        return current_files(origins, self._env.files), current_secrets(origins, self._env.files)
 
     def _tls_files(self) -> list[tuple[str, bytes]]:
         rpc_tls, https_tls, _ = tls_settings(self._options)

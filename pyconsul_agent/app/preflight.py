@@ -20,6 +20,7 @@ from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.config.definitions import port_problem
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
+from pyconsul_agent.config.secret_files import unavailable_secrets
 from pyconsul_agent.config.validate import ConfigWarning
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.platforms import require_unix
@@ -69,6 +70,7 @@ def preflight_warnings(options: Options, env: Env) -> list[ConfigWarning]:
     """
     texts = [*ignored_option_warnings(options), *cloud_warnings(options), missing_servers_error(options)]
     warnings = [ConfigWarning(text) for text in texts if text]
+    warnings += map(_missing_path_warning, unavailable_secrets(options))
     if problem := ca_file_problem(options, env.files):
         warnings.append(_missing_path_warning(problem))
     with add_error_locations(options.origins):

@@ -84,11 +84,11 @@ class Reloader:
         self._reload_requested.set()
 
     def on_disk(self) -> object:
-        """Return the contents of the configuration files for comparison, or None if there are none. This blocks."""
+        """Return the contents of the configuration and secret files for comparison, or None without any. This blocks."""
         if self._reread is None:
             return None
         try:
-            return self._reread().origins.files
+            return self._reread().origins
         except ConfigError as error:
             return str(error)
 

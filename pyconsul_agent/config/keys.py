@@ -8,6 +8,7 @@ from difflib import get_close_matches
 from typing import Any
 
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.secret_files import FILE_SUFFIX, SECRET_KEYS
 from pyconsul_agent.record import Record, fields
 
 TYPE_NAMES = {
@@ -37,10 +38,12 @@ class Key(Record):
 
 def all_keys() -> list[Key]:
     """Return every key that holds a value, in the order of `Options`."""
-    return [
-        Key(name, TYPE_NAMES.get(kind, kind), _format_value(kind, value), is_reloadable)
-        for name, kind, value, is_reloadable in _walk_keys(Options())
-    ]
+    keys = []
+    for name, kind, value, is_reloadable in _walk_keys(Options()):
+        keys.append(Key(name, TYPE_NAMES.get(kind, kind), _format_value(kind, value), is_reloadable))
+        if name in SECRET_KEYS:
+            keys.append(Key(name + FILE_SUFFIX, TYPE_NAMES["text"], "", is_reloadable))
+    return keys
 
 
 def similar_keys(name: str) -> list[str]:

@@ -33,6 +33,19 @@ _TOKEN_PATTERN = patterns.pattern(
 )
 
 
+class SecretFile(Record, kw_only=True):
+    """One `KEY_file` setting of a source. See `config.secret_files`."""
+
+    key: str
+    label: str
+    """The key with the indexes of its lists, such as `services[1].token_file`."""
+    source: str
+    path: str = field(default="", repr=False)
+    secret: str = field(default="", repr=False)
+    problem: str = ""
+    """Why the file could not be opened, if that was tolerated."""
+
+
 class Origins(Record):
     """The configuration files as (name, text) pairs, in the order in which they were merged."""
 
@@ -40,6 +53,7 @@ class Origins(Record):
     paths: Sequence[str] = ()
     """The -config-file and -config-dir values that these files were loaded from."""
     config_format: str = ""
+    secret_files: Sequence[SecretFile] = ()
 
     def add_locations(self, text: str, keys: Sequence[str] = ()) -> str:
         """Return the error message with the locations of `keys`, and of the keys it mentions, added to each line."""

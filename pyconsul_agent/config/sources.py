@@ -14,6 +14,7 @@ from pyconsul_agent.config.build import build, check
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import IDENTITY_FILE, JOIN_TOKEN_VARIABLE, BackupOptions, Options
 from pyconsul_agent.config.origins import Origins, add_error_locations
+from pyconsul_agent.config.secret_files import SecretReader, SecretsNeeded
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record, field, replace
@@ -84,6 +85,7 @@ class Sources(Record):
     trial: bool = False
     join_token: str | None = field(default=None, repr=False)
     join_token_file: str | None = None
+    secrets_needed: SecretsNeeded = SecretsNeeded.ALL
 
 
 def load(sources: Sources, files: Files) -> Options:
@@ -95,19 +97,21 @@ def load(sources: Sources, files: Files) -> Options:
     if sources.dev_mode:
         parts.append(DEV_DEFAULTS)
     parts.append(sources.list_flags)
+    secret_reader = SecretReader(files, sources.secrets_needed)
     file_texts = []
     for name, text, kind in _read_files(sources, files, warnings):
         file_texts.append((name, text))
-        file_values, file_warnings = parse_file(name, text, kind)
+        file_values, file_warnings = parse_file(name, text, kind, secret_reader)
         parts.append(file_values)
         warnings += file_warnings
     parts.append({key: sources.environ[name] for name, key in ENV_VARS.items() if sources.environ.get(name)})
     parts.append(sources.flags)
     for index, fragment in enumerate(sources.fragments):
-        file_values, file_warnings = parse_file(f"flags.hcl.{index}" if index else "flags.hcl", fragment, "hcl")
+        name = f"flags.hcl.{index}" if index else "flags.hcl"
+        file_values, file_warnings = parse_file(name, fragment, "hcl", secret_reader)
         parts.append(file_values)
         warnings += file_warnings
-    origins = Origins(tuple(file_texts), tuple(sources.paths), sources.config_format)
+    origins = Origins(tuple(file_texts), tuple(sources.paths), sources.config_format, tuple(secret_reader.secret_files))
     with add_error_locations(origins):
         options = build(_merge_sources(parts, sources.dev_mode), warnings=tuple(warnings), dev_mode=sources.dev_mode)
         if _uses_enrollment(sources, options.data_dir, files):
@@ -185,14 +189,19 @@ def _merge_sources(parts: Sequence[Mapping[str, Any]], dev_mode: bool) -> dict[s
     return merged_values
 
 
-def parse_file(name: str, text: str, format: str) -> tuple[dict[str, Any], list[str]]:
-    """Decode and check one source. Raises ConfigError naming it."""
+def parse_file(
+    name: str, text: str, format: str, secret_reader: SecretReader | None = None
+) -> tuple[dict[str, Any], list[str]]:
+    """Decode and check one source. Raises ConfigError naming it. Only `secret_reader` accepts keys for secret files."""
     parse_warnings: list[str] = []
     try:
         raw = read(text, format, parse_warnings)
         if not isinstance(raw, dict | None):
             raise type_mismatch_error(raw, "", "map[string]interface {}")
-        values, warnings = check(raw or {})
+        source = raw or {}
+        if secret_reader is not None:
+            source = secret_reader.resolve(name, source)
+        values, warnings = check(source)
     except (ConfigError, DecodeError, ValueError) as error:
         raise ConfigError(f"failed to parse {name}: {error}") from error
     return values, [f"{name}: {warning}" for warning in parse_warnings] + warnings

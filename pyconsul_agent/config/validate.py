@@ -540,7 +540,7 @@ def _validate_notifications(options: Options) -> None:
         raise ConfigError(f"notifications: there are more than {RECEIVERS_MAX} receivers")
     for number, receiver in enumerate(options.notifications):
         key = f"notifications[{number}]"
-        _check_secret_url(f"{key}: url", receiver.url)
+        check_secret_url(f"{key}: url", receiver.url)
         for name, choices in (("format", FORMATS), ("severity", SEVERITIES)):
             if getattr(receiver, name) not in choices:
                 raise ConfigError(f"{key}: {name} must be one of {', '.join(choices)}")
@@ -560,7 +560,7 @@ def _validate_notifications(options: Options) -> None:
     if not all(options.required_services):
         raise ConfigError('required_services must be a list of names, such as ["web"]')
     if options.heartbeat.url:
-        _check_secret_url("heartbeat.url", options.heartbeat.url)
+        check_secret_url("heartbeat.url", options.heartbeat.url)
     if not 1 <= options.heartbeat.interval <= DAY_S:
         raise ConfigError('heartbeat.interval must be a duration from "1s" to "24h"')
 
@@ -578,7 +578,7 @@ def receivers_warning(options: Options) -> str | None:
     )
 
 
-def _check_secret_url(key: str, url: str) -> None:
+def check_secret_url(key: str, url: str) -> None:
     """Raise ConfigError unless `url` is an HTTP URL. The message does not include it."""
     if not url:
         raise ConfigError(f"{key} is required")

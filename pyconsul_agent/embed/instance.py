@@ -20,6 +20,7 @@ from pyconsul_agent.config.build import check
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.secret_files import SecretReader
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.embed.faults import Machine
 from pyconsul_agent.embed.trace import Trace
@@ -102,7 +103,7 @@ class _LockTrackingFiles(RealFiles):
 def build_options(config: Mapping[str, Any], env: Env) -> Options:
     """Build agent options from configuration keys. Raises ConfigError."""
     try:
-        values, warnings = check(config)
+        values, warnings = check(SecretReader(env.files).resolve("config", config))
     except ConfigError as error:
         from pyconsul_agent.config.keys import with_key_suggestions
 

@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
+from pyconsul_agent import record
 from pyconsul_agent.cli import releases, systemd, unit_order
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands import agent
@@ -29,6 +30,8 @@ from pyconsul_agent.cli.flags import Flag, Value
 from pyconsul_agent.cli.systemd import NAME, UNIT, run_program
 from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
+from pyconsul_agent.config.secret_files import SecretsNeeded, unavailable_secrets
+from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.pem import normalize_text
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import seconds
@@ -132,7 +135,7 @@ def _options(context: Context, given_flags: Mapping[str, Value]) -> Options:
         {"data-dir": str(DATA_DIR), **given_flags, **service_copy_flags, "paths": paths}, environ
     )
     with fail_on_error("Error", ConfigError):
-        options = agent.build_options(sources, context.make_env())
+        options = service_options(context, sources)
     if Path(options.data_dir) != DATA_DIR:
         raise Failure(
             f"Error: the service keeps its data in {DATA_DIR}: omit -data-dir, and mount the data disk there instead"
@@ -142,6 +145,18 @@ def _options(context: Context, given_flags: Mapping[str, Value]) -> Options:
         context.err.write(
             f"The join token is ignored: {DATA_DIR} already belongs to an enrolled {options.enrolled.role}\n"
         )
+    return options
+
+
+def service_options(context: Context, sources: Sources) -> Options:
+    """Return the service's options, as far as they can be known outside its unit. Raises ConfigError.
+
+    A missing secret file is only a warning, because systemd's credentials exist only inside the unit.
+    """
+    sources = record.replace(sources, secrets_needed=SecretsNeeded.AVAILABLE)
+    options = agent.build_options(sources, context.make_env())
+    for problem in unavailable_secrets(options):
+        context.err.write(f"Warning: {problem}. The agent starts only if it can read that file in its unit.\n")
     return options
 
 

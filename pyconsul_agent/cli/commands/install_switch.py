@@ -82,7 +82,7 @@ def _load_options(context: Context, flags: Sequence[str]) -> Options:
     """Return the service's options as this release reads them. Raises Failure."""
     with fail_on_error("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
         flag_values, _ = parse(agent.FLAGS, flags)
-        options = agent.build_options(agent.sources_from_flags(flag_values, {}), context.make_env())
+        options = install.service_options(context, agent.sources_from_flags(flag_values, {}))
         check_options(options, {})
     return options
 

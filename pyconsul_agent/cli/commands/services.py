@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.agent import LocalAgent, register_call
@@ -17,6 +17,9 @@ from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
+
+if TYPE_CHECKING:
+    from pyconsul_agent.config.options import Options
 
 Body = dict[str, Any]
 
@@ -31,15 +34,16 @@ def run_register(context: Context, files: Sequence[str]) -> int:
     if files and context.text("name"):
         return context.print_error("Service registration requires arguments or -id, not both.")
     try:
-        services = list(_from_files(context, files)) if files else [_from_flags(context)]
+        registrations = _registrations_from_files(context, files) if files else [(_from_flags(context), None)]
     except ValueError as error:
         return context.print_error(f"Invalid Tagged Address: {error}")
     except ConfigError as error:
         return context.print_error(f"Error: {error}")
     api = context.api()
-    for service in services:
+    for service, token in registrations:
         name = str(service.get("Name", ""))
-        api.perform(f"Error registering service {quote(name)}", register_call({}).with_body(service))
+        caller = api if token is None else api.with_token(token)
+        caller.perform(f"Error registering service {quote(name)}", register_call({}).with_body(service))
         context.print_line(f"Registered service: {name}")
     return 0
 
@@ -73,17 +77,36 @@ def _parse_address(text: str) -> Body:
     return {"Address": host, "Port": parse_int(port)}
 
 
-def _from_files(context: Context, files: Sequence[str]) -> Iterator[Body]:
-    """Yield the services in configuration files as HTTP API request bodies. Raises ConfigError."""
+def _registrations_from_files(context: Context, files: Sequence[str]) -> list[tuple[Body, str | None]]:
+    """Return each service's request body, and the token from its `token_file` if it has one. Raises ConfigError.
+
+    The agent syncs a service with the token of the request that registered it, and ignores `Token` in the body.
+    compat: as in Consul, a plain `token` is therefore without effect here.
+    """
+    from pyconsul_agent.config.secret_files import loaded_secrets
+
+    options = _load_definitions(context, files, reads_tokens=True)
+    file_tokens = loaded_secrets(options.origins)
+    registrations = []
+    for service in options.services:
+        token = service.token if service.token and service.token in file_tokens else None
+        registrations.append((to_request_body(service), token))
+    return registrations
+
+
+def _load_definitions(context: Context, files: Sequence[str], *, reads_tokens: bool) -> Options:
+    """Load configuration files for their services, and print the warnings. Raises ConfigError."""
+    from pyconsul_agent.config.secret_files import SecretsNeeded
     from pyconsul_agent.config.sources import Sources, load
 
-    options = load(Sources(paths=tuple(files), environ=context.environ), context.make_env().files)
+    secrets_needed = SecretsNeeded.DEFINITIONS if reads_tokens else SecretsNeeded.NONE
+    sources = Sources(paths=tuple(files), environ=context.environ, secrets_needed=secrets_needed)
+    options = load(sources, context.make_env().files)
     for warning in options.warnings:
         context.print_error(warning)
     if not options.services and not options.warnings:  # compat: not an error; Consul prints nothing
         context.print_error(f"No service is defined in {', '.join(files)}")
-    for definition in options.services:
-        yield to_request_body(definition)
+    return options
 
 
 def to_request_body(definition: ServiceDefinition) -> Body:
@@ -115,12 +138,14 @@ def run_deregister(context: Context, files: Sequence[str]) -> int:
         return context.print_error("Service deregistration requires at least one argument or -id.")
     if files and identity:
         return context.print_error("Service deregistration requires arguments or -id, not both.")
-    with fail_on_error("Error", ConfigError):
-        services = list(_from_files(context, files)) if files else [{"ID": identity}]
+    service_ids = [identity]
+    if files:
+        with fail_on_error("Error", ConfigError):
+            options = _load_definitions(context, files, reads_tokens=False)
+        service_ids = [service.id or service.name for service in options.services]
     api = context.api()
     node = target_node(context)
-    for service in services:
-        service_id = str(service.get("ID") or service.get("Name", ""))
+    for service_id in service_ids:
         # compat: Consul quotes the name, which is empty with -id, and 1.10.11 says `registering`.
         error_prefix = f"Error deregistering service {quote(service_id)}"
         if node:

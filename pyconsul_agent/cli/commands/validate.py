@@ -33,12 +33,17 @@ def validate_options(
 ) -> tuple[Options, list[ConfigWarning]]:
     """Return the validated options and their warnings. Files override the `assumed_flags` keys. Raises ConfigError."""
     from pyconsul_agent.config.configure import configure
+    from pyconsul_agent.config.secret_files import SecretsNeeded
     from pyconsul_agent.config.sources import Sources
     from pyconsul_agent.config.validate import ConfigWarning, start_warnings
 
     env = context.make_env()
     sources = Sources(
-        list_flags=assumed_flags, paths=tuple(paths), config_format=config_format, environ=context.environ
+        list_flags=assumed_flags,
+        paths=tuple(paths),
+        config_format=config_format,
+        environ=context.environ,
+        secrets_needed=SecretsNeeded.AVAILABLE,
     )
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
     preflight = importlib.import_module("pyconsul_agent.app.preflight")

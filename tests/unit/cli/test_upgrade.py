@@ -289,3 +289,12 @@ def test_upgrade_uses_a_newer_system_python_if_its_own_lacks_venv(system, monkey
     monkeypatch.setattr(releases, "SYSTEM_PYTHON", Path(system_python))
     command("upgrade", "2")
     assert active() == version
+
+
+def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path):
+    (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
+    for arguments in (("install", "-bind=10.0.0.9"), ("upgrade", "2")):
+        code, _, err = command(*arguments)
+        assert code == 0
+        assert "secrets.hcl: acl.tokens.agent_file: the file does not exist" in err
+    assert active() == "2"
