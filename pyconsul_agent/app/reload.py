@@ -84,7 +84,7 @@ class Reloader:
         self._reload_requested.set()
 
     def on_disk(self) -> object:
-        """Return the contents of the configuration and secret files for comparison, or None without any. This blocks."""
+        """Return the contents of the configuration and secret files, or None if there are none. This blocks."""
         if self._reread is None:
             return None
         try:

@@ -25,6 +25,7 @@ from pyconsul_agent.wire.go.mapstructure import unwrap_single
 FILE_SUFFIX = "_file"
 SECRET_BYTES_MAX = 4096
 
+LIST_KEYS = ("services", "checks", "notifications")
 URL_KEYS = ("notifications.url", "heartbeat.url")
 DEFINITION_KEYS = (
     "check.token",
@@ -109,7 +110,7 @@ class SecretReader:
             return value
         if isinstance(value, Mapping):
             return self._resolve_block(source_name, value, prefix, f"{label}.")
-        is_list_key = key.endswith(("services", "checks", "notifications")) and key != "external_checks"
+        is_list_key = key.rpartition(".")[2] in LIST_KEYS
         elements = []
         for index, element in enumerate(value):
             element_label = f"{label}[{index}]" if is_list_key else label  # HCL also puts a single block in a list

@@ -74,7 +74,10 @@ def test_definitions_and_receivers_read_their_files_in_hcl():
     options = loaded(
         f"""
         service {{ name = "a" token_file = "{PATH}" connect {{ sidecar_service {{ token_file = "{PATH}" }} }} }}
-        services = [{{ name = "b" }}, {{ name = "c" Token_File = "{PATH}" check {{ ttl = "1s" token_file = "{PATH}" }} }}]
+        services = [
+          {{ name = "b" }},
+          {{ name = "c" Token_File = "{PATH}" check {{ ttl = "1s" token_file = "{PATH}" }} }},
+        ]
         check {{ name = "d" ttl = "1s" token_file = "{PATH}" }}
         checks = [{{ name = "e" ttl = "1s" token_file = "{PATH}" }}]
         notifications = [{{ url_file = "{PATH}" }}]
