@@ -114,7 +114,10 @@ class SecretReader:
         elements = []
         for index, element in enumerate(value):
             element_label = f"{label}[{index}]" if is_list_key else label  # HCL also puts a single block in a list
-            elements.append(self._resolve_value(source_name, element, key, element_label))
+            if isinstance(element, Mapping):
+                elements.append(self._resolve_block(source_name, element, prefix, f"{element_label}."))
+            else:
+                elements.append(element)
         return elements
 
     def _load(self, secret_file: SecretFile) -> SecretFile:
