@@ -1,4 +1,4 @@
-"""Opens the agent's gRPC ports, which serve xDS. The xDS code is loaded when it is first needed."""
+"""Opens the agent's gRPC ports, which serve xDS and consul-k8s. Their code is loaded when it is first needed."""
 
 from __future__ import annotations
 
@@ -81,11 +81,13 @@ def make_grpc_port(
             proxies.discovery = make_discovery()
 
     def make_server() -> GRPCServer:
+        from pyconsul_agent.interfaces.dataplane import DataplaneService
         from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
         from pyconsul_agent.wire.xds import PATH
 
         proxies.discovery = discovery = proxies.discovery or make_discovery()
-        return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, calls_max=CONNECTIONS_MAX)
+        unary = DataplaneService(node.tokens).methods() if options.server else {}
+        return GRPCServer(env.clock, log, {}, duplex={PATH: discovery.serve}, unary=unary, calls_max=CONNECTIONS_MAX)
 
     proxies.load_if_expected = load_if_expected
     return GRPCPort(env.user_net, env.clock, log, make_server)

@@ -30,8 +30,8 @@ GATEWAY_ROUTING_WARNING = (
     "API gateways apply a service's own router and the TLS versions of their listeners, which Consul 1.16 skips."
 )
 CATALOG_SYNC_WARNING = (
-    "Kubernetes catalog sync: consul-k8s 1.0 and later need gRPC services that pyconsul servers do not have, so these "
-    "services are no longer updated"
+    "Kubernetes catalog sync logs in over gRPC, which pyconsul servers do not support. Until it has a static ACL "
+    "token, these services are no longer updated"
 )
 PRECEDENCE_WARNING = (
     "calls that `source => *` allows and `* => destination` restricts: the second intention decides, whereas Consul's "
@@ -54,7 +54,7 @@ def unsupported_features(store: Store, definitions: Iterable[ServiceDefinition] 
         if isinstance(entry, Route) and api_gateway.is_newly_refused(entry, tables):
             names_by_feature.setdefault(REFUSED_ROUTES, {})[_entry_label(entry)] = None
     for line, names in (
-        (CATALOG_SYNC_WARNING, _synced_from_kubernetes(tables)),
+        (CATALOG_SYNC_WARNING, _synced_from_kubernetes(tables) if _has_catalog_sync_login(tables) else ()),
         (PRECEDENCE_WARNING, _ambiguous_calls(store)),
     ):
         for name in names:
@@ -75,6 +75,7 @@ def uncertain_features(store: Store) -> list[str]:
             entry_kind(entry) == JWT_PROVIDER for entry in tables.config_entries.scan()
         ),
         GATEWAY_ROUTING_WARNING: any(entry_kind(entry) == API_GATEWAY for entry in tables.config_entries.scan()),
+        Unsupported.GRPC_LOGIN.effect: any(_synced_from_kubernetes(tables)),
         PERMISSIONS_WARNING: len(tables.acl_tokens) > 0,
     }
     return [line for line, may_apply in may_apply_by_line.items() if may_apply]
@@ -89,6 +90,11 @@ def _synced_from_kubernetes(tables: Tables) -> Iterator[str]:
     for row in tables.services.scan():
         if (row.service.meta or {}).get("external-source") == "kubernetes":
             yield row.service.service
+
+
+def _has_catalog_sync_login(tables: Tables) -> bool:
+    """Return whether a token comes from a login with the metadata that HashiCorp's chart gives the catalog sync."""
+    return any(token.auth_method and "sync-catalog" in token.description for token in tables.acl_tokens.scan())
 
 
 def _ambiguous_calls(store: Store) -> Iterator[str]:

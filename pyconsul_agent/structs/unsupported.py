@@ -22,6 +22,7 @@ SUPPORTED_AUTH_METHODS = ("jwt", "kubernetes")
 WAN_FEDERATION_KEY = "consul-wan-federation"
 BOOTSTRAP_TEMPLATE_KEY = "envoy_bootstrap_json_tpl"
 _ENVOY_VERSION_MIN_TEXT = "{}.{}".format(*ENVOY_VERSION_MIN)
+_UNSERVED_PROXIES_EFFECT = f"Envoy before {_ENVOY_VERSION_MIN_TEXT} and Consul Dataplane get no configuration."
 
 
 class Unsupported(enum.Enum):
@@ -72,7 +73,16 @@ class Unsupported(enum.Enum):
     )
     OLD_ENVOY = (
         f"Envoy {{}} is too old: this agent needs {_ENVOY_VERSION_MIN_TEXT} or later",
-        f"Envoy before {_ENVOY_VERSION_MIN_TEXT} and Consul Dataplane get no configuration.",
+        _UNSERVED_PROXIES_EFFECT,
+    )
+    DATAPLANE = (
+        "Consul Dataplane is not supported by pyconsul: run Envoy with a client agent and `connect envoy`",
+        _UNSERVED_PROXIES_EFFECT,
+    )
+    GRPC_LOGIN = (
+        "logging in over gRPC is not supported by pyconsul: give this program a static ACL token",
+        "Kubernetes catalog sync needs `ports.grpc` or `ports.grpc_tls` on the servers, and with ACLs a static token: "
+        "it cannot log in with an auth method. Only consul-k8s 1.2.4 is tested.",
     )
     TEMPLATE = (
         "the expression is malformed or not supported",

@@ -82,6 +82,11 @@ EXAMPLES = {
     "AUTH_METHOD": ("acl_auth_methods", ACLAuthMethod(name="iam", type="aws-iam")),
     "ENVOY_JSON": sidecar(Upstreams=[{"Config": {"envoy_cluster_json": "{}"}}]),
     "OLD_ENVOY": sidecar(),
+    "DATAPLANE": sidecar(),
+    "GRPC_LOGIN": (
+        "services",
+        ServiceRow("k8s-sync", NodeService(service="a", meta={"external-source": "kubernetes"})),
+    ),
     "TEMPLATE": query(Template={"Type": "name_prefix_match"}),
 }
 TOKEN = "acl_tokens", ACLToken(accessor_id=ID, secret_id=ID)
@@ -122,11 +127,19 @@ def test_route_accepted_only_by_consul_is_listed_as_unsupported(accepted, expect
     assert unsupported_features(make_store(("config_entries", route))) == expected
 
 
-def test_kubernetes_synced_service_gets_catalog_sync_warning():
+@pytest.mark.parametrize(
+    ("auth_method", "description", "expected"),
+    [
+        ("k8s", 'token created via login: {"component":"sync-catalog"}', {CATALOG_SYNC_WARNING: ["orders"]}),
+        ("k8s", 'token created via login: {"component":"client"}', {}),
+        ("", "sync-catalog", {}),
+    ],
+)
+def test_kubernetes_catalog_sync_is_incompatible_only_if_it_logs_in(auth_method, description, expected):
     synced_service = NodeService(service="orders", meta={"external-source": "kubernetes"})
-    assert unsupported_features(make_store(("services", ServiceRow("k8s-sync", synced_service)))) == {
-        CATALOG_SYNC_WARNING: ["orders"]
-    }
+    token = ACLToken(accessor_id="a", secret_id="s", auth_method=auth_method, description=description)
+    store = make_store(("services", ServiceRow("k8s-sync", synced_service)), ("acl_tokens", token))
+    assert unsupported_features(store) == expected
 
 
 @pytest.mark.parametrize(
