@@ -71,7 +71,8 @@ class ElementBudget:
             raise DecodeError("protobuf messages are nested too deeply")
 
 
-def _read_varint(data: bytes, offset: int) -> tuple[int, int]:
+def read_varint(data: bytes, offset: int) -> tuple[int, int]:
+    """Return the unsigned number at `offset`, and the offset after it. Raises DecodeError."""
     value = 0
     for length in range(VARINT_BYTES_MAX):
         if offset >= len(data):
@@ -94,16 +95,16 @@ def _fields(data: bytes, budget: ElementBudget, depth: int) -> Iterator[tuple[in
     offset = 0
     while offset < len(data):
         budget.decode_into(depth)
-        key, offset = _read_varint(data, offset)
+        key, offset = read_varint(data, offset)
         number = key >> 3
         kind = key & 7
         if not 0 < number < 1 << 29:
             raise DecodeError(f"invalid protobuf field number {number}", offset=offset)
         value: Any
         if kind == VARINT:
-            value, offset = _read_varint(data, offset)
+            value, offset = read_varint(data, offset)
         elif kind == BYTES:
-            length, offset = _read_varint(data, offset)
+            length, offset = read_varint(data, offset)
             if length > len(data) - offset:
                 raise DecodeError("protobuf field is truncated", offset=offset)
             value, offset = data[offset : offset + length], offset + length

@@ -19,12 +19,12 @@ import hashlib
 import json
 import zlib
 from collections.abc import Callable, Iterable, Iterator
-from functools import cache
 from typing import Any
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
+from pyconsul_agent.wire.crc import crc64
 from pyconsul_agent.wire.raft import NUMBER_MAX, SERVERS_MAX, decode_peers, encode_peers
 
 META_NAME = "meta.json"
@@ -173,38 +173,6 @@ def _base64_field(document: dict[str, Any], name: str) -> bytes:
         return base64.b64decode(document.get(name) or "", validate=True)
     except (binascii.Error, TypeError, ValueError) as error:
         raise DecodeError(f"meta.json: {name} is not base64") from error
-
-
-# --- CRC-64/ECMA ------------------------------------------------------------------------------------------------
-
-_CRC64_POLYNOMIAL = 0xC96C5795D7870F42
-_UINT64_MASK = 0xFFFFFFFFFFFFFFFF
-
-
-@cache
-def _crc_table() -> tuple[int, ...]:
-    table = []
-    for byte in range(256):
-        value = byte
-        for _ in range(8):
-            value = value >> 1 ^ _CRC64_POLYNOMIAL if value & 1 else value >> 1
-        table.append(value)
-    return tuple(table)
-
-
-def crc64(data: bytes, previous: int = 0) -> int:
-    """Compute Go's crc64.ECMA of `data`, continuing from `previous`.
-
-    This runs at about 10 MB/s, so it is used only for snapshots that Consul wrote.
-
-    >>> hex(crc64(b"123456789"))
-    '0x995dc9bbdf1939fa'
-    """
-    table = _crc_table()
-    value = previous ^ _UINT64_MASK
-    for byte in data:
-        value = table[(value ^ byte) & 0xFF] ^ value >> 8
-    return value ^ _UINT64_MASK
 
 
 # --- writing an archive -----------------------------------------------------------------------------------------

@@ -24,8 +24,9 @@ from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
 from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire.crc import crc64
 from pyconsul_agent.wire.raft import encode_peers
-from pyconsul_agent.wire.snapshot import Checksums, crc64, encode_meta
+from pyconsul_agent.wire.snapshot import Checksums, encode_meta
 from tests.support.raft_cluster import Recorder
 
 CONFIGURATION = Configuration(servers=(Server(id="a", address="10.0.0.1:8300"),))
