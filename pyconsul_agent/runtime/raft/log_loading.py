@@ -36,7 +36,24 @@ CREATE TABLE IF NOT EXISTS restored (
 )
 """
 """Marks a snapshot that may still be reverted. Entries before `idx` are kept for that (raft.snapshotting)."""
-_CONFIGURATION_TYPES = (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
+CONFIGURATION_TYPES = (EntryType.CONFIGURATION, EntryType.ADD_PEER_DEPRECATED, EntryType.REMOVE_PEER_DEPRECATED)
+
+
+def prepare_schema(writer: sqlite3.Connection, path: str) -> None:
+    """Check the file's format and integrity, and create any missing tables. Raises StorageError."""
+    (version,) = writer.execute("PRAGMA user_version").fetchone()
+    if version not in (0, SCHEMA_VERSION):
+        raise StorageError(f"raft storage: {path} has format {version}, but this release supports {SCHEMA_VERSION}")
+    problems = [row[0] for row in writer.execute("PRAGMA quick_check(3)")]
+    if problems != ["ok"]:
+        raise StorageDamaged(f"raft storage: {path} is damaged: {'; '.join(map(str, problems))}")
+    if version == 0:
+        with transaction(writer):
+            for statement in _SCHEMA.split(";"):
+                writer.execute(statement)
+            writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
+    writer.execute(_RESTORED_TABLE)
+    writer.execute(STANDING_TABLE)
 
 
 class LogLoader:
@@ -48,24 +65,6 @@ class LogLoader:
         self._snapshots = snapshots
         self._high_water_file = high_water_file
         self._log = log
-
-    def prepare_schema(self, writer: sqlite3.Connection) -> None:
-        """Check the file's format and integrity, and create any missing tables. Raises StorageError."""
-        (version,) = writer.execute("PRAGMA user_version").fetchone()
-        if version not in (0, SCHEMA_VERSION):
-            raise StorageError(
-                f"raft storage: {self._path} has format {version}, but this release supports {SCHEMA_VERSION}"
-            )
-        problems = [row[0] for row in writer.execute("PRAGMA quick_check(3)")]
-        if problems != ["ok"]:
-            raise StorageDamaged(f"raft storage: {self._path} is damaged: {'; '.join(map(str, problems))}")
-        if version == 0:
-            with transaction(writer):
-                for statement in _SCHEMA.split(";"):
-                    writer.execute(statement)
-                writer.execute(f"PRAGMA user_version = {SCHEMA_VERSION}")
-        writer.execute(_RESTORED_TABLE)
-        writer.execute(STANDING_TABLE)
 
     def check_entries(self, writer: sqlite3.Connection, snapshot: SnapshotMeta | None) -> None:
         """Verify all checksums up front, and drop damaged entries that a snapshot covers. Raises StorageDamaged."""
@@ -101,10 +100,10 @@ class LogLoader:
             raise StorageDamaged(f"raft storage: no readable snapshot covers the entries before {first}")
         # Votes depend on the last entry's term, so verify its checksum.
         last_entry = row_to_entry(writer.execute(f"SELECT {COLUMNS} FROM log WHERE idx = ?", (last,)).fetchone())  # noqa: S608
-        placeholders = ",".join("?" * len(_CONFIGURATION_TYPES))
+        placeholders = ",".join("?" * len(CONFIGURATION_TYPES))
         rows = writer.execute(
             f"SELECT {COLUMNS} FROM log WHERE type IN ({placeholders}) AND idx >= ? ORDER BY idx",  # noqa: S608 -- constants
-            (*_CONFIGURATION_TYPES, first),
+            (*CONFIGURATION_TYPES, first),
         )
         return InitialState(
             hard_state=hard_state,
@@ -112,7 +111,7 @@ class LogLoader:
             first_index=first,
             last_index=last,
             last_term=last_entry.term,
-            configurations=tuple((entry.index, _entry_configuration(entry)) for entry in map(row_to_entry, rows)),
+            configurations=tuple((entry.index, entry_configuration(entry)) for entry in map(row_to_entry, rows)),
             unproven=is_unproven,
         )
 
@@ -201,7 +200,8 @@ def high_water_of(index: int, state: HardState) -> HighWater:
     return high_water_at(index, state.term, state.vote_term, state.voted_for)
 
 
-def _entry_configuration(entry: LogEntry) -> Configuration:
+def entry_configuration(entry: LogEntry) -> Configuration:
+    """Return the servers that an entry of one of the `CONFIGURATION_TYPES` names. Raises StorageDamaged."""
     try:
         if entry.type == EntryType.CONFIGURATION:
             return decode_configuration(entry.data or b"")

@@ -80,6 +80,33 @@ def _storage_errors(operation: str) -> Iterator[None]:
         raise StorageError(f"raft snapshots: {operation}: {error}") from error
 
 
+def list_snapshots(directory: str) -> list[str]:
+    """Return the snapshot names, newest first by term, index and name."""
+    snapshots = []
+    for name in os.listdir(directory):
+        parts = name.split("-")
+        if len(parts) == 3 and all(part.isascii() and part.isdigit() for part in parts):
+            snapshots.append((int(parts[0]), int(parts[1]), name))
+    return [name for _, _, name in sorted(snapshots, reverse=True)]
+
+
+def verify_snapshot(directory: str, name: str) -> SnapshotMeta:
+    """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
+    path = os.path.join(directory, name)
+    with _storage_errors(f"read {name}"):
+        with open(os.path.join(path, "meta.json"), "rb") as file:
+            text = file.read(META_BYTES_MAX + 1)
+        try:
+            meta, checksums = decode_meta(text)
+        except DecodeError as error:
+            raise StorageError(f"raft snapshots: {name}: {error}") from error
+        with open(os.path.join(path, "state.bin"), "rb") as file:
+            is_intact = is_state_intact(meta, checksums, iter(lambda: file.read(CHUNK_BYTES), b""))
+    if not is_intact:
+        raise StorageError(f"raft snapshots: {name} is damaged")
+    return replace(meta, id=name)
+
+
 class SnapshotFiles:
     """The snapshots in one directory."""
 
@@ -113,9 +140,9 @@ class SnapshotFiles:
         """Return the newest intact snapshot, or None. Blocks."""
         with _storage_errors(f"scan {self._directory}"):
             self.damaged.clear()
-            for name in self._list_snapshots():
+            for name in list_snapshots(self._directory):
                 try:
-                    return self._verify_snapshot(name)
+                    return verify_snapshot(self._directory, name)
                 except StorageError as error:
                     if isinstance(error.__cause__, OSError) and error.__cause__.errno in _NON_DAMAGE_ERRORS:
                         raise
@@ -152,12 +179,12 @@ class SnapshotFiles:
 
         def work() -> FileSource:
             with _storage_errors(f"open {snapshot_id or 'newest'}"):
-                names = self._list_snapshots()
+                names = list_snapshots(self._directory)
                 if snapshot_id and snapshot_id not in names:
                     raise StorageError(f"raft snapshots: {snapshot_id} does not exist")
                 candidates = [snapshot_id] if snapshot_id else names[:1]
                 for name in candidates:
-                    meta = self._verify_snapshot(name)
+                    meta = verify_snapshot(self._directory, name)
                     return FileSource(os.path.join(self._directory, name, "state.bin"), meta, self._blocking)
                 raise StorageError("raft snapshots: no snapshot exists")
 
@@ -193,33 +220,8 @@ class SnapshotFiles:
                 sync_directory(self._directory)
                 shutil.rmtree(f"{path}.tmp")
 
-    def _list_snapshots(self) -> list[str]:
-        """Return the snapshot names, newest first by term, index and name."""
-        snapshots = []
-        for name in os.listdir(self._directory):
-            parts = name.split("-")
-            if len(parts) == 3 and all(part.isascii() and part.isdigit() for part in parts):
-                snapshots.append((int(parts[0]), int(parts[1]), name))
-        return [name for _, _, name in sorted(snapshots, reverse=True)]
-
-    def _verify_snapshot(self, name: str) -> SnapshotMeta:
-        """Verify a snapshot's size and checksum, and return its metadata. Raises StorageError."""
-        path = os.path.join(self._directory, name)
-        with _storage_errors(f"read {name}"):
-            with open(os.path.join(path, "meta.json"), "rb") as file:
-                text = file.read(META_BYTES_MAX + 1)
-            try:
-                meta, checksums = decode_meta(text)
-            except DecodeError as error:
-                raise StorageError(f"raft snapshots: {name}: {error}") from error
-            with open(os.path.join(path, "state.bin"), "rb") as file:
-                is_intact = is_state_intact(meta, checksums, iter(lambda: file.read(CHUNK_BYTES), b""))
-        if not is_intact:
-            raise StorageError(f"raft snapshots: {name} is damaged")
-        return replace(meta, id=name)
-
     def _prune(self) -> None:
-        for name in self._list_snapshots()[self._retain_count :]:
+        for name in list_snapshots(self._directory)[self._retain_count :]:
             shutil.rmtree(os.path.join(self._directory, name))
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol, TypeVar
@@ -23,7 +24,7 @@ from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
 from pyconsul_agent.record import replace
-from pyconsul_agent.runtime.raft import set_aside
+from pyconsul_agent.runtime.raft import consul_marker, set_aside
 from pyconsul_agent.runtime.raft.hard_state_rows import write_hard_state
 from pyconsul_agent.runtime.raft.log_file import (
     ROWS_PER_STATEMENT,
@@ -33,7 +34,7 @@ from pyconsul_agent.runtime.raft.log_file import (
     storage_errors,
     transaction,
 )
-from pyconsul_agent.runtime.raft.log_loading import HIGH_WATER_FILE, LogLoader, high_water_of
+from pyconsul_agent.runtime.raft.log_loading import HIGH_WATER_FILE, LogLoader, high_water_of, prepare_schema
 from pyconsul_agent.runtime.raft.log_location import LogLocation
 from pyconsul_agent.runtime.raft.log_mark import HighWater, HighWaterFile
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, SnapshotSink, SnapshotSource, sync_directory
@@ -46,7 +47,6 @@ T = TypeVar("T")
 
 LOG_FILE = "log.sqlite"
 RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, HIGH_WATER_FILE, "snapshots")
-CONSUL_LOG_NAMES = ("raft.db", "wal")
 DETACHED_POLL_S = 1.0
 
 
@@ -407,16 +407,31 @@ class SqliteRaftStorage:
         self.detached_reason = reason
 
     def _refuse_consul_log(self) -> None:
-        """Raise StorageError if the directory contains a Consul raft log.
+        """Raise StorageError if the directory contains a Consul raft log, or one that is being converted.
 
         Ignoring the log would let this server act as the same voter without that voter's entries and vote.
         """
-        for name in CONSUL_LOG_NAMES:
-            if os.path.exists(path := os.path.join(self._directory, name)):
-                raise StorageError(
-                    f"{path} is a Consul raft log, which this agent cannot read: "
-                    "start with an empty data directory, then join the running cluster or restore a snapshot"
-                )
+        command = f"pyconsul migrate data-dir {shlex.quote(os.path.dirname(self._directory))}"
+        if consul_marker.is_conversion_unfinished(self._directory):
+            raise StorageError(f"the conversion of Consul's raft log was interrupted: run `{command}` again")
+        for path in consul_marker.consul_logs(self._directory):
+            raise StorageError(
+                f"{path} is a Consul raft log: convert it with `{command}`, or start with an empty data directory, "
+                "and then join the running cluster or restore a snapshot"
+            )
+
+    def _keep_consul_out(self) -> None:
+        """Make Consul refuse this directory, and warn if it has already used it."""
+        for path in consul_marker.consul_logs(self._directory):
+            self._log.warn(
+                "a Consul raft log lies next to this server's log, and its writes are not in this state: "
+                "check whether an installer has started Consul here, and then move that log away",
+                path=path,
+            )
+        try:
+            consul_marker.write_if_missing(self._directory)
+        except OSError as error:
+            self._log.warn("cannot write the file that keeps Consul from starting here without data", error=str(error))
 
     def _open(self) -> InitialState:
         with storage_errors(f"open {self._path}"):
@@ -429,6 +444,7 @@ class SqliteRaftStorage:
             if is_new:
                 self._refuse_consul_log()
                 os.close(os.open(self._path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
+            self._keep_consul_out()
             high_water_file = self._high_water_file = HighWaterFile(os.path.join(self._directory, HIGH_WATER_FILE))
             try:
                 writer = connect(self._path)
@@ -437,7 +453,7 @@ class SqliteRaftStorage:
                 raise
             try:
                 loader = self._loader(high_water_file)
-                loader.prepare_schema(writer)
+                prepare_schema(writer, self._path)
                 if move is not None:
                     with transaction(writer):
                         write_hard_state(writer, HardState(term=move.term, log_state=LogState.LOST))
