@@ -141,7 +141,7 @@ class Site:
         wait_for(lambda: not self.findings(), "no findings", timeout_s=WAIT_S, every_s=2, detail=self.findings)
 
     def replace_servers(self, program: Program) -> None:
-        """Steps 2 to 6."""
+        """Save a snapshot, and follow "Replace servers with new ones"."""
         self.fetch_snapshot("consul snapshot save before.snap", self.servers[0])
         for _ in range(3):
             self.wait_until_voter(self.add_server(program))
@@ -149,7 +149,7 @@ class Site:
             self.assert_no_findings()
 
     def replace_client(self, client: Agent, program: Program) -> Agent:
-        """Step 7. The name selects the data directory, so the new agent keeps it."""
+        """Step 1 of "Finish the move". The name selects the data directory, so the new agent keeps it."""
         client.close()
         new_client = self.start_agent(program, client.name, client.address)
         wait_for(lambda: resolves(new_client), "DNS at the new client", timeout_s=WAIT_S)

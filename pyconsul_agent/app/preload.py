@@ -40,9 +40,13 @@ NON_AGENT_MODULES = (
     "env.loop_thread",
     "proxy",
     "pytest_plugin",
+    "runtime.raft.consul_conversion",
+    "runtime.raft.consul_log",
     "sim",
     "simulate",
     "sync",
+    "wire.bolt",
+    "wire.raft_wal",
     "xds.bootstrap",
     "xds.stat_tags",
 )

@@ -201,6 +201,7 @@ COMMANDS: dict[str, Entry] = {
         help="Prepares a migration from Consul.",
     ),
     "migrate check": Entry("Lists what would stop working after the migration", "migrate:CHECK"),
+    "migrate data-dir": Entry("Converts the data directory of a stopped Consul server", "migrate_data_dir:DATA_DIR"),
     "monitor": Entry("Stream logs from a Consul agent", "monitor:MONITOR"),
     "notify": Entry(
         "Tests notifications and dismisses problems",

@@ -101,6 +101,7 @@ EXAMPLES = {
     "maint": '-enable -node web3 -service web -reason "new disk"',
     "members": "-status failed",
     "migrate check": "/etc/consul.d",
+    "migrate data-dir": "/opt/consul",
     "monitor": "-log-level debug",
     "notify dismiss": "web",
     "notify test": "",

@@ -49,6 +49,11 @@ def run_check(context: Context, paths: Sequence[str]) -> int:
         return context.print_error(f"Error reading snapshot: {error}")
     if target is not None:
         return _report(context, _lost_on_consul(target, store), [], [])
+    return report_incompatibilities(context, store, paths)
+
+
+def report_incompatibilities(context: Context, store: Store, paths: Sequence[str] = ()) -> int:
+    """Print what would stop working with this state and these configuration files, and return the exit code."""
     features = unsupported_features(store)
     refusals = []
     notes = []

@@ -1,0 +1,116 @@
+"""`migrate data-dir`: converts the data directory of a stopped Consul server in place (docs/guides/from-consul.md)."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Sequence
+from functools import partial
+
+from pyconsul_agent.cli.command import Command, Context
+from pyconsul_agent.cli.commands.migrate import report_incompatibilities
+from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.errors import ConsulError, DecodeError, StorageError
+from pyconsul_agent.fsm.apply import Defect, UnknownCommand
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.runtime.raft.consul_conversion import Conversion, LogSummary
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.raft import LogEntry
+
+UNCHANGED = "Error: nothing was changed"
+INTERRUPTED = "Error: the conversion is not finished; fix this, and run the command again"
+
+
+def run(context: Context, arguments: Sequence[str]) -> int:
+    """Convert one data directory, or only check it."""
+    if len(arguments) != 1:
+        return context.usage_error("Specify exactly one data directory")
+    data_dir = arguments[0]
+    with fail_on_error(UNCHANGED, OSError):
+        names = os.listdir(data_dir)
+    if "raft" not in names:
+        if "serf" not in names:
+            raise Failure(f"Error: {data_dir} is not a data directory: it contains neither raft nor serf")
+        context.print_line(f"Nothing to do: {data_dir} belongs to a client agent, and pyconsul can use it as it is.")
+        return 0
+    conversion = Conversion(data_dir)
+    with fail_on_error(UNCHANGED, ConsulError, OSError), conversion.locked():
+        if conversion.is_unfinished:
+            return _resume(context, conversion)
+        if (log_path := conversion.find_consul_log()) is None:
+            context.print_line(f"Nothing to do: {data_dir} already belongs to pyconsul.")
+            return 0
+        return _convert(context, conversion, log_path)
+
+
+def _resume(context: Context, conversion: Conversion) -> int:
+    if context.on("dry-run"):
+        context.print_line("An earlier conversion was interrupted. Run this command without -dry-run to finish it.")
+        return 0
+    context.print_line("Finishing a conversion that was interrupted.")
+    _finish(context, conversion)
+    return 0
+
+
+def _convert(context: Context, conversion: Conversion, log_path: str) -> int:
+    store = Store()
+    replay = partial(_replay, StateMachine(store, time.monotonic))
+    if context.on("dry-run"):
+        _print_summary(context, conversion.check(log_path, replay))
+        return report_incompatibilities(context, store)
+    try:
+        summary = conversion.convert(log_path, replay)
+    except (ConsulError, OSError) as error:
+        raise Failure(f"{INTERRUPTED if conversion.is_unfinished else UNCHANGED}: {error}") from None
+    _print_summary(context, summary)
+    _finish(context, conversion)
+    report_incompatibilities(context, store)
+    return 0
+
+
+def _finish(context: Context, conversion: Conversion) -> None:
+    with fail_on_error(INTERRUPTED, OSError):
+        conversion.finish()
+    context.print_line(f"Converted. Consul's files, with its secrets, are kept in {conversion.original}.")
+
+
+def _print_summary(context: Context, summary: LogSummary) -> None:
+    entries = f"{summary.last_index - summary.snapshot_index} entries of {summary.path}"
+    source = f"the snapshot at index {summary.snapshot_index} and {entries}" if summary.snapshot_index else entries
+    context.print_line(f"Replayed {source}, up to index {summary.last_index}. The term is {summary.term}.")
+
+
+def _replay(machine: StateMachine, state: Iterable[bytes] | None, entries: Iterable[LogEntry]) -> None:
+    """Build the state as the server will. Raises StorageError."""
+    if state is not None:
+        try:
+            swap_state = machine.restore(state)
+        except DecodeError as error:
+            raise StorageError(f"the newest snapshot cannot be loaded: {error}") from None
+        swap_state()
+    for entry in entries:
+        try:
+            result = machine.apply(entry)
+        except UnknownCommand as error:
+            result = error
+        # Consul stops at a command that it cannot decode, so its state would differ from ours.
+        if isinstance(result, DecodeError | Defect | UnknownCommand):
+            raise StorageError(f"entry {entry.index} is damaged or unsupported: {result}")
+
+
+DATA_DIR = Command(
+    "consul migrate data-dir [options] DIRECTORY",
+    "Converts the data directory of a stopped Consul server in place. The server stays the same voter, with all of its "
+    "data. The command proves that the result loads, keeps Consul's files in raft.consul, and lists what would stop "
+    "working. It is safe to repeat. The exit code is 0 if the directory is converted, and 1 if it is not.",
+    run,
+    (
+        Flag(
+            "dry-run",
+            "bool",
+            "Only replay the log and list what would stop working. The exit code is then 2 if anything is listed.",
+        ),
+    ),
+    flags_follow=True,
+)

@@ -1,0 +1,339 @@
+"""`migrate data-dir` on written directories. `conformance/mixed/test_data_dir.py` converts those of real servers."""
+
+import asyncio
+import errno
+import fcntl
+import os
+import shutil
+import sqlite3
+import sys
+
+import msgpack
+import pytest
+
+from pyconsul_agent.errors import StorageError
+from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.raft.types import HardState
+from pyconsul_agent.record import replace
+from pyconsul_agent.runtime.raft import consul_marker, log_file
+from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles
+from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
+from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import GoTime
+from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
+from tests.support.consul_logs import CANDIDATE, write_bolt_log, write_wal
+from tests.support.memory_net import Recorder
+from tests.unit.cli.systemd_support import command
+
+TERM = 3
+BACKENDS = pytest.mark.parametrize("write_log", [write_bolt_log, write_wal], ids=["boltdb", "wal"])
+KVS_COMMAND = b"\x02"
+
+
+def put(index, term=TERM):
+    request = {"Op": "set", "DirEnt": {"Key": f"key{index}", "Value": b"value"}}
+    data = KVS_COMMAND + msgpack.packb(request, use_bin_type=False)
+    return LogEntry(index=index, term=term, data=data, appended_at=GoTime(1_700_000_000, index))
+
+
+def puts(first, last, term=TERM):
+    return [put(index, term) for index in range(first, last + 1)]
+
+
+async def on_this_thread(work):
+    return work()
+
+
+def write_snapshot(raft, index):
+    machine = StateMachine(Store(), lambda: 0.0)
+    for entry in puts(1, index):
+        machine.apply(entry)
+    configuration = Configuration(servers=(Server(id="a", address=CANDIDATE.decode()),))
+    meta = SnapshotMeta(index=index, term=TERM, configuration=configuration, configuration_index=1)
+    files = SnapshotFiles(str(raft / "snapshots"), blocking=on_this_thread, wall_ns=lambda: 10**18, log=Recorder())
+    files.prepare()
+    asyncio.run(files.create(meta, machine.snapshot()))
+
+
+@pytest.fixture
+def raft(tmp_path, monkeypatch):
+    """The Raft directory of a Consul server, with a snapshot at index 5 and no log yet."""
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # no test here cuts the power
+    directory = tmp_path / "data" / "raft"
+    directory.mkdir(parents=True)
+    write_snapshot(directory, 5)
+    return directory
+
+
+def migrate(raft, *flags):
+    code, out, err = command("migrate", "data-dir", *flags, str(raft.parent))
+    return code, out + err
+
+
+def contents(directory):
+    return {str(path.relative_to(directory)): path.is_file() and path.read_bytes() for path in directory.rglob("*")}
+
+
+def load(raft, log=None):
+    """Return the term and vote, the snapshot's index and the entries with which a server starts."""
+
+    async def run():
+        storage = SqliteRaftStorage(str(raft), blocking=on_this_thread, wall_ns=lambda: 0, log=log or Recorder())
+        try:
+            state = await storage.load()
+            entries = storage.reader.entries(state.first_index, state.last_index, 1 << 20)
+            return state.hard_state, state.snapshot and state.snapshot.index, entries
+        finally:
+            await storage.close()
+
+    return asyncio.run(run())
+
+
+CONVERTED = (HardState(term=TERM, vote_term=TERM, voted_for=CANDIDATE), 5, puts(6, 12))
+
+
+def assert_refused(raft, text):
+    before = contents(raft.parent)
+    for flags in ((), ("-dry-run",)):
+        code, output = migrate(raft, *flags)
+        assert (code, text in output) == (1, True), output
+        assert contents(raft.parent) == before
+
+
+@BACKENDS
+def test_server_keeps_its_term_vote_and_entries(raft, write_log):
+    write_log(raft, puts(2, 12), TERM)
+    original = contents(raft)
+    with pytest.raises(StorageError, match="convert it with `pyconsul migrate data-dir "):
+        load(raft)
+    code, output = migrate(raft, "-dry-run")
+    assert (code, contents(raft.parent).keys() - {"raft"}) == (0, {f"raft/{name}" for name in original})
+    assert "up to index 12" in output and "Nothing found that would stop working" in output
+    code, output = migrate(raft)
+    assert code == 0 and "Nothing found that would stop working" in output
+    assert contents(raft.parent / "raft.consul") == original
+    assert sorted(os.listdir(raft)) == ["log.sqlite", "raft.db", "snapshots"]
+    converted = contents(raft.parent)
+    assert (migrate(raft)[0], contents(raft.parent)) == (0, converted)
+    assert load(raft) == CONVERTED
+
+
+@pytest.mark.gate
+@BACKENDS
+def test_run_that_is_killed_at_any_step_can_be_repeated(raft, write_log, tmp_path):
+    write_log(raft, puts(2, 12), TERM)
+    original = contents(raft)
+    copies = []
+
+    def copying_first(function):
+        def copy_and_call(*arguments, **options):
+            if not sys._getframe(1).f_globals["__name__"].startswith(("os", "shutil")):
+                copies.append(shutil.copytree(raft.parent, tmp_path / f"killed{len(copies)}"))
+            return function(*arguments, **options)
+
+        return copy_and_call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("rename", "link", "mkdir", "remove", "fsync"):
+            patch.setattr(os, name, copying_first(getattr(os, name)))
+        assert migrate(raft)[0] == 0
+    shut_out_count = 0
+    for copy in copies:
+        directory = copy / "raft"
+        if consul_marker.has_marker(str(directory)):
+            shut_out_count += 1
+        else:
+            assert contents(directory).items() >= original.items(), "Consul opens its whole log"
+        if not (directory / "log.sqlite").exists():
+            with pytest.raises(StorageError, match="migrate data-dir"):
+                load(directory)
+        assert migrate(directory)[0] == 0
+        assert sorted(os.listdir(copy)) == ["raft", "raft.consul"]
+        assert sorted(os.listdir(directory)) == ["log.sqlite", "raft.db", "snapshots"]
+        assert contents(copy / "raft.consul") == original
+        assert load(directory) == CONVERTED
+    assert 3 < shut_out_count < len(copies) - 3
+
+
+def test_writes_of_consul_after_an_interrupted_run_are_converted(raft, monkeypatch, tmp_path):
+    write_bolt_log(raft, puts(2, 8), TERM)
+    killed = tmp_path / "killed"
+    with monkeypatch.context() as patch:
+        patch.setattr(consul_marker, "write", lambda *_: shutil.copytree(raft.parent, killed))
+        migrate(raft)
+    assert (killed / "raft/converted.sqlite").exists()
+    write_bolt_log(killed / "raft", puts(2, 12), TERM)
+    assert migrate(killed / "raft")[0] == 0
+    assert load(killed / "raft") == CONVERTED
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        pytest.param(puts(1, 2) + puts(6, 12), puts(6, 12), id="a gap that the snapshot covers"),
+        pytest.param(puts(1, 5, term=1) + puts(6, 12), puts(6, 12), id="a deposed leader's entries before it"),
+        pytest.param(puts(1, 9, term=1), [], id="a deposed leader's entries after it"),
+        pytest.param([], [], id="no entries"),
+    ],
+)
+def test_entries_that_an_installed_snapshot_supersedes_are_left_out(raft, entries, expected):
+    write_bolt_log(raft, entries, TERM)
+    assert migrate(raft)[0] == 0
+    assert load(raft)[1:] == (5, expected)
+
+
+def test_times_in_the_newer_format_are_read(raft):
+    write_bolt_log(raft, puts(2, 12), TERM, lambda time: msgpack.Timestamp(time.unix_seconds, time.nanoseconds))
+    assert migrate(raft)[0] == 0
+    assert load(raft) == CONVERTED
+
+
+@pytest.mark.parametrize(
+    ("entries", "text"),
+    [
+        (puts(6, 7) + puts(10, 12), "entries 8 to 9 are missing"),
+        (puts(7, 12), "entries 6 to 6 are missing"),
+        ([put(6), put(7, term=2)], "entry 7 is damaged"),
+        ([put(6, term=TERM + 1)], "ahead of the server's term"),
+        ([replace(put(6), data=KVS_COMMAND + b"\xc1")], "entry 6 is damaged or unsupported"),
+        ([replace(put(6), data=b"\x7f")], "unknown command type 127"),
+        ([replace(put(6), type=5)], "configuration entry 6"),
+    ],
+)
+def test_log_that_cannot_be_replayed_is_refused(raft, entries, text):
+    write_bolt_log(raft, entries, TERM)
+    assert_refused(raft, text)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "damage", "text"),
+    [
+        ("wal/wal-meta.db", lambda data: b"", "not a BoltDB file"),
+        ("wal/*0.wal", lambda data: data[:100] + b"?" + data[101:], "is damaged"),
+        ("wal/*1.wal", lambda data: data[:100] + b"?" + data[101:], "is damaged"),
+        ("wal/*0.wal", None, "No such file"),
+        ("wal/*1.wal", None, "is missing"),
+        ("snapshots/*/state.bin", lambda data: data[:-1], "is damaged"),
+    ],
+)
+def test_damaged_file_is_refused(raft, pattern, damage, text):
+    write_wal(raft, puts(2, 12), TERM)
+    (path,) = raft.glob(pattern)
+    if damage is None:
+        path.unlink()
+    else:
+        path.write_bytes(damage(path.read_bytes()))
+    assert_refused(raft, text)
+
+
+@BACKENDS
+def test_directory_of_a_running_consul_is_refused(raft, write_log):
+    write_log(raft, puts(2, 12), TERM)
+    (bolt_path,) = raft.rglob("*.db")
+    with bolt_path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert_refused(raft, "is in use: stop Consul")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has file leases")
+def test_consul_that_waits_for_the_lock_stops_the_conversion(raft):
+    write_bolt_log(raft, puts(2, 12), TERM)
+    before = contents(raft.parent)
+    with (raft / "raft.db").open():
+        code, output = migrate(raft)
+    assert (code, "is in use" in output, contents(raft.parent)) == (1, True, before)
+
+
+def test_two_logs_are_refused_with_both_names(raft):
+    load(raft)
+    write_bolt_log(raft, puts(2, 12), TERM)
+    assert_refused(raft, f"{raft}/raft.db is a log of Consul, and {raft}/log.sqlite belongs to one of pyconsul")
+    (raft / "log.sqlite").unlink()
+    assert_refused(raft, f"{raft}/reached belongs")
+    (raft / "reached").unlink()
+    write_wal(raft, puts(2, 12), TERM)
+    assert_refused(raft, f"{raft}/raft.db and {raft}/wal are both logs of Consul")
+
+
+def test_original_of_an_earlier_conversion_is_never_replaced(raft):
+    write_bolt_log(raft, puts(2, 12), TERM)
+    (raft.parent / "raft.consul").mkdir()
+    assert_refused(raft, "raft.consul is left from an earlier conversion")
+
+
+@pytest.mark.parametrize(
+    ("owner", "name", "error", "text"),
+    [
+        (log_file, "insert", sqlite3.OperationalError("database or disk is full"), "disk is full"),
+        (os, "mkdir", OSError(errno.ENOSPC, "No space left on device"), "No space left"),
+        (consul_marker, "fsync", OSError(errno.ENOSPC, "No space left on device"), "No space left"),
+    ],
+)
+def test_full_disk_changes_nothing(raft, monkeypatch, owner, name, error, text):
+    def fail(*_):
+        raise error
+
+    write_wal(raft, puts(2, 12), TERM)
+    before = contents(raft.parent)
+    monkeypatch.setattr(owner, name, fail)
+    code, output = migrate(raft)
+    assert (code, contents(raft.parent)) == (1, before)
+    assert "nothing was changed" in output and text in output
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
+@pytest.mark.parametrize("has_hard_links", [True, False])
+def test_files_keep_the_owner_of_the_directory(raft, monkeypatch, has_hard_links):
+    def refuse_link(*_):
+        raise OSError(errno.EXDEV, "Invalid cross-device link")
+
+    write_wal(raft, puts(2, 12), TERM)
+    original = contents(raft)
+    for path in raft.parent.rglob("*"):
+        os.chown(path, 100, 1000)
+    if not has_hard_links:
+        monkeypatch.setattr(os, "link", refuse_link)
+    assert migrate(raft)[0] == 0
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in raft.parent.rglob("*")} == {(100, 1000)}
+    assert contents(raft.parent / "raft.consul") == original
+
+
+def test_only_a_data_directory_is_accepted(raft):
+    assert_refused(raft, "has no log")
+    shutil.rmtree(raft)
+    assert_refused(raft, "is not a data directory")
+    (raft.parent / "serf").mkdir()
+    code, output = migrate(raft)
+    assert code == 0 and "belongs to a client agent" in output
+    assert migrate(raft / "none" / "raft")[0] == 1
+
+
+# --- the marker -------------------------------------------------------------------------------------------------
+
+
+def test_server_marks_its_directory_and_starts_there_without_its_log(raft):
+    log = Recorder()
+    load(raft, log)
+    assert (raft / "raft.db").read_bytes() == consul_marker.MARKER
+    (raft / "log.sqlite").unlink()
+    assert load(raft, log)[1] == 5
+    assert log.messages("warn") == []
+
+
+@BACKENDS
+def test_consul_log_next_to_ours_is_kept_and_reported(raft, write_log):
+    load(raft)
+    (raft / "raft.db").unlink()
+    write_log(raft, puts(2, 12), TERM)
+    consul_files = {name: data for name, data in contents(raft).items() if name.startswith(("raft.db", "wal"))}
+    log = Recorder()
+    load(raft, log)
+    assert contents(raft).items() >= consul_files.items()
+    assert ["its writes are not in this state" in message for message in log.messages("warn")] == [True]
+
+
+def test_server_starts_if_it_cannot_write_the_marker(raft):
+    (raft / "raft.db.tmp").mkdir()
+    log = Recorder()
+    assert load(raft, log)[1] == 5
+    assert [message.startswith("cannot write the file") for message in log.messages("warn")] == [True]
