@@ -13,7 +13,7 @@ import shutil
 import stat
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from importlib import metadata
 from pathlib import Path
@@ -23,6 +23,7 @@ from pyconsul_agent.capabilities import (
     parse_version,
 )
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.lock_file import UNPINNED_ADVICE, describe_departures
 
 INSTALL_DIR = Path("/opt/pyconsul")
 RELEASES_DIR = INSTALL_DIR / "releases"
@@ -67,26 +68,81 @@ def environment_directory(program: Sequence[str]) -> Path:
     return Path(program[0]).parent.parent
 
 
-def build(requirements: Sequence[str], active_environment: Path | None, environ: Mapping[str, str]) -> Path:
-    """Install into a new directory, with the packages added to `active_environment`. Raises Failure."""
+def build(
+    requirements: Sequence[str],
+    active_environment: Path | None,
+    environ: Mapping[str, str],
+    *,
+    lock: bytes | None,
+    notify: Callable[[str], None],
+) -> Path:
+    """Install into a new directory, with the packages added to `active_environment`. Raises Failure.
+
+    `lock` is the content of a lock file, whose packages are installed first. `notify` receives lines for the operator.
+    """
     release = RELEASES_DIR / str(max(map(_release_number, _release_directories()), default=0) + 1)
-    pip = [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
     try:
         _create_environment(release, environ)
-        _run([*pip, *requirements], environ, "pip cannot install the new release")
+        locked_versions = {} if lock is None else _install_locked(release, lock, environ)
+        _run([*_pip(release), *requirements], environ, "pip cannot install the new release")
         if DISTRIBUTION_NAME not in _read_installed_packages(release):
             raise Failure(f"Error: {requirements[0]} is not a release of pyconsul")
-        if added_packages := _added_packages(active_environment, release):
-            _run(
-                [*pip, *added_packages],
-                environ,
-                f"pip cannot reinstall {', '.join(added_packages)}; specify a source with -with",
-            )
+        if active_environment is not None:
+            _reinstall_added(active_environment, release, environ, keeps_dependencies=lock is not None)
+        active_versions = {} if active_environment is None else _versions(active_environment)
+        for line in describe_departures(locked_versions, _versions(release), active_versions):
+            notify(line)
         os.sync()  # the unit must never refer to files that could be lost in a power failure
     except BaseException:
         discard(release)
         raise
     return release
+
+
+def _pip(release: Path) -> list[str]:
+    return [str(release / "bin" / "python"), "-I", "-m", "pip", "install", "--quiet", "--disable-pip-version-check"]
+
+
+def _install_locked(release: Path, lock: bytes, environ: Mapping[str, str]) -> dict[str, str]:
+    """Install the packages of a lock file, with their hashes checked, and return their versions. Raises Failure."""
+    path = release / "locked.txt"
+    path.write_bytes(lock)
+    error_prefix = f"pip cannot install the locked dependencies; {UNPINNED_ADVICE}"
+    _run([*_pip(release), "--require-hashes", "-r", str(path)], environ, error_prefix)
+    # pip marks everything in the file as requested. Any release that performs the next upgrade would take those
+    # packages for the operator's, and keep one that is no longer needed.
+    for mark in release.glob("lib/python*/site-packages/*.dist-info/REQUESTED"):
+        mark.unlink()
+    return _versions(release)
+
+
+def _reinstall_added(
+    active_environment: Path, release: Path, environ: Mapping[str, str], *, keeps_dependencies: bool
+) -> None:
+    """Install the packages that the operator added to the active release, with their versions. Raises Failure.
+
+    With `keeps_dependencies`, their own dependencies keep their versions too, so that a repeated run changes nothing.
+    """
+    added_packages = _added_packages(active_environment, release)
+    if not added_packages:
+        return
+    command = [*_pip(release), *added_packages]
+    error_prefix = f"pip cannot reinstall {', '.join(added_packages)}; specify a source with -with"
+    if keeps_dependencies:
+        installed_versions = _versions(release)
+        other_versions = {
+            name: version for name, version in _versions(active_environment).items() if name not in installed_versions
+        }
+        path = release / "added.txt"
+        path.write_text("".join(f"{name}=={version}\n" for name, version in other_versions.items()))
+        command += ["-c", str(path)]
+        error_prefix += ", or let -unpinned update their dependencies"
+    _run(command, environ, error_prefix)
+
+
+def _versions(environment: Path) -> dict[str, str]:
+    packages = _read_installed_packages(environment)
+    return {name: distribution.version for name, distribution in packages.items() if name not in PACKAGING_TOOLS}
 
 
 def _create_environment(release: Path, environ: Mapping[str, str]) -> None:

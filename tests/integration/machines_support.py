@@ -25,6 +25,7 @@ RELEASE_COMMIT = "5589e9d6"
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
 CHECKOUT = "/srv/checkout"
 EXAMPLE_REQUIREMENTS = ROOT / "examples/frameworks/requirements.txt"
+LOCK_FILE = ROOT / "requirements/runtime.txt"
 PIP = (sys.executable, "-m", "pip")
 ENVIRON = {"PATH": "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"}
 HIERARCHIES = ("/sys/fs/cgroup/systemd", "/sys/fs/cgroup/cpu", "/sys/fs/cgroup/unified", "/sys/fs/cgroup")
@@ -49,7 +50,9 @@ def _prepare_root(root: Path, *requirements: str | Path) -> None:
     call("cp", "-aT", ensure_installed("debian12", (), _make_debian) / "root", root)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements += (*project["project"]["dependencies"], *project["build-system"]["requires"])
-    call(*PIP, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels", *requirements)
+    download = (*PIP, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels")
+    call(*download, "-r", LOCK_FILE)
+    call(*download, *requirements)  # a newer version here must not reach a pinned installation
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     _run_in(root, "SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id")
 
@@ -206,10 +209,11 @@ def create_machines(
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
+    sources = (ROOT / "pyproject.toml", LOCK_FILE)
     if is_bare:
-        image = ensure_installed("bare", (ROOT / "pyproject.toml", EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
+        image = ensure_installed("bare", (*sources, EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
     else:
-        image = ensure_installed("systemd", (ROOT / "pyproject.toml",), _make_image) / "root"
+        image = ensure_installed("systemd", sources, _make_image) / "root"
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         subprocess.run(["ip", "link", "add", BRIDGE, "up", "type", "bridge"], check=True)
         stack.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)

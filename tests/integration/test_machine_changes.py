@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.machines_support import CHECKOUT, create_machines
+from tests.integration.machines_support import CHECKOUT, LOCK_FILE, create_machines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -135,6 +135,13 @@ def test_upgrade_from_0_3_0_does_not_disturb_other_machines(site):
             print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
         assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
         assert files_of_the_first_release(machine) == before
+
+
+def test_installed_packages_equal_the_lock_file(site):
+    installed = site.client.ok("/opt/pyconsul/releases/1/bin/pip list --format=freeze").lower().replace("_", "-")
+    unlocked_lines = set(installed.split()) - set(LOCK_FILE.read_text().split())
+    assert {line.partition("==")[0] for line in unlocked_lines} <= {"pip", "setuptools", "pyconsul-agent"}
+    assert "uvloop==" in installed
 
 
 def test_repeated_upgrade_restarts_nothing(site):

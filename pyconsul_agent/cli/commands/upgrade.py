@@ -17,9 +17,13 @@ from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.lock_file import read_lock
 
 STRIPPED_ENV_VARS = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
 """The variables that would make a new release run code other than its own."""
+NO_LOCK_NOTICE = (
+    "This source has no lock file, as is the case for every wheel, so pip chooses the versions of its dependencies."
+)
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -64,7 +68,16 @@ def _clean_environ(context: Context) -> Mapping[str, str]:
 def _upgrade(context: Context, requirements: Sequence[str]) -> int:
     active_environment = _active_environment()
     context.err.write(f"Installing {requirements[0]}\n")
-    release = releases.build(requirements, active_environment, _clean_environ(context))
+    lock = None
+    if not context.on("unpinned") and (lock := read_lock(requirements[0])) is None:
+        context.err.write(f"{NO_LOCK_NOTICE}\n")
+    release = releases.build(
+        requirements,
+        active_environment,
+        _clean_environ(context),
+        lock=lock,
+        notify=lambda line: print(line, file=context.err),
+    )
     try:
         return _activate_release(context, release, active_environment)
     finally:
@@ -121,8 +134,9 @@ def _switch_to_program(context: Context, program: Sequence[str]) -> int:
 UPGRADE = Command(
     "consul upgrade [options] SOURCE",
     f"Installs a checkout, wheel or source archive under {releases.RELEASES_DIR}, and restarts the service created by "
-    "`install`. The agent does not leave its cluster, and a server waits until the others have a quorum without it. "
-    "If the new release does not start, the previous one is restored. It requires root.",
+    "`install`. Dependencies come from the source's lock file. The agent does not leave its cluster, and a server "
+    "waits until the others have a quorum without it. If the new release does not start, the previous one is restored. "
+    "It requires root.",
     run,
     (
         Flag(
@@ -131,6 +145,7 @@ UPGRADE = Command(
             "Upgrade a server even if the others would lose quorum, or if the other release lacks a feature in use.",
         ),
         Flag("rollback", "bool", "Return to the release from before the last upgrade. Cannot be combined with SOURCE."),
+        Flag("unpinned", "bool", "Install the newest compatible dependencies, instead of the locked and tested ones."),
         Flag("wait", "duration", "How long to wait for the cluster, before the restart and again after it.", "2m"),
         Flag("with", "strings", "An additional package for pip to install. Can be specified multiple times."),
         Flag("switch-to", "string", "", hidden=True),

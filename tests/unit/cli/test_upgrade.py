@@ -1,9 +1,11 @@
 """`upgrade` against stand-ins for systemd and pip. tests/integration/test_machine_changes.py has the real ones."""
 
 import json
+import shutil
 import signal
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -40,9 +42,21 @@ def fake_pip(words, environ, failed):
     if "venv" in words:
         make_environment(Path(words[-1]))
         return
-    for requirement in words[words.index("--disable-pip-version-check") + 1 :]:
+    arguments = list(words[words.index("--disable-pip-version-check") + 1 :])
+    if "-c" in arguments:  # the added packages depend on everything in the file
+        for line in Path(arguments.pop()).read_text().split():
+            add_package(releases.environment_directory(words), *line.split("=="), is_requested=False)
+        arguments.pop()
+    if arguments[:2] == ["--require-hashes", "-r"]:
+        arguments = Path(arguments[2]).read_text().split()
+    environment = releases.environment_directory(words)
+    for requirement in arguments:
         name, version = requirement.split("==") if "==" in requirement else ("pyconsul_agent", Path(requirement).name)
-        add_package(releases.environment_directory(words), name, version)
+        if version == "missing":
+            raise Failure(f"Error: {failed}. Nothing was changed.")
+        for info in environment.glob(f"lib/*/*/{name}-*"):
+            shutil.rmtree(info)
+        add_package(environment, name, version)
 
 
 @pytest.fixture
@@ -118,6 +132,74 @@ def test_upgrade_preserves_operator_installed_packages(system):
     command("upgrade", "2")
     names = sorted(path.name.split("-")[0] for path in releases.RELEASES_DIR.glob("1/lib/*/*/*"))
     assert names == ["botocore", "pyconsul_agent", "redis"]
+
+
+def make_source(version, lock, archive_format=None):
+    """Create a checkout or a source archive that `fake_pip` takes for this version."""
+    checkout = Path("checkouts", version)
+    (checkout / "requirements").mkdir(parents=True)
+    (checkout / "requirements/runtime.txt").write_text(lock)
+    if archive_format is None:
+        return str(checkout)
+    return str(Path(shutil.make_archive("archive", archive_format, "checkouts")).rename(version))
+
+
+def active_packages():
+    environment = releases.environment_directory(systemd.installed_unit().program)
+    return {path.name.removesuffix(".dist-info") for path in environment.glob("lib/*/*/*")}
+
+
+@pytest.mark.parametrize("archive_format", [None, "gztar", "zip"])
+def test_locked_versions_are_installed_and_a_repeated_run_restarts_nothing(system, archive_format):
+    source = make_source("5", "uvloop==0.23.0", archive_format)
+    assert "lock file" not in command("upgrade", source)[2]
+    assert active_packages() == {"pyconsul_agent-5", "uvloop-0.23.0"}
+    assert command("upgrade", source)[1].startswith("Nothing to do")
+    assert system.signals == [signal.SIGUSR2]
+
+
+def test_locked_package_never_counts_as_added(system):
+    command("upgrade", make_source("5", "uvloop==0.23.0 obsolete==1"), "-with", "redis==5")
+    command("upgrade", make_source("6", "uvloop==0.24.0"))
+    (environment,) = releases.RELEASES_DIR.glob("2/lib/*/*")
+    assert [path.parent.name for path in environment.glob("[!p]*/REQUESTED")] == ["redis-5.dist-info"]
+
+
+def test_dependencies_of_added_packages_keep_their_versions_unless_unpinned(system):
+    add_package(releases.INSTALL_DIR, "redis", "5")
+    add_package(releases.INSTALL_DIR, "hiredis", "3", is_requested=False)
+    source = make_source("5", "uvloop==0.23.0")
+    command("upgrade", source)
+    assert active_packages() == {"pyconsul_agent-5", "uvloop-0.23.0", "redis-5", "hiredis-3"}
+    assert "lock file" not in command("upgrade", "-unpinned", source)[2]
+    assert active_packages() == {"pyconsul_agent-5", "redis-5"}
+
+
+def test_failure_of_the_locked_step_changes_nothing_and_names_the_flag(system):
+    damaged_archive = Path(make_source("6", "uvloop==0.23.0" + " " * 100_000, "tar"))
+    damaged_archive.write_bytes(damaged_archive.read_bytes()[:20_000])
+    for source in (make_source("5", "uvloop==missing"), str(damaged_archive)):
+        code, _, err = command("upgrade", source)
+        assert (code, active(), installed_releases()) == (1, "1", [])
+        assert "-unpinned" in err and "Nothing was changed" in err
+
+
+def test_wheel_is_installed_with_a_notice(system):
+    with zipfile.ZipFile("2", "w") as wheel:
+        wheel.writestr("pyconsul_agent/__init__.py", "")
+    code, _, err = command("upgrade", "2")
+    assert (code, active()) == (0, "2") and "has no lock file" in err
+
+
+def test_changed_and_downgraded_locked_versions_are_reported(system):
+    add_package(releases.INSTALL_DIR, "aiohttp", "3.100.0", is_requested=False)
+    add_package(releases.INSTALL_DIR, "h2", "4.4", is_requested=False)
+    _, _, err = command("upgrade", make_source("5", "aiohttp==3.14.5 h2==4.4.0 idna==3.22"), "-with", "idna==3.30")
+    assert err.splitlines()[1:3] == [
+        "This downgrades aiohttp from 3.100.0 to 3.14.5; -unpinned installs the newest compatible versions instead.",
+        "An added package has changed idna from the locked version 3.22 to 3.30.",
+    ]
+    assert "h2" not in err
 
 
 def test_failed_release_is_reverted_and_rollback_target_kept(system):
