@@ -192,6 +192,7 @@ OURS: dict[str, tuple[str, ...]] = {
     "kv/sizes": ("step 5 ", "step 6 "),
     "http/ui": ("(GET /ui",),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 12 and 12,"),
+    "snapshot/basic": ("indexes: recorded 8 and 8,",),
     "txn/kv-errors": ("step 31 ", "step 32 "),
 }
 """Maps each scenario to words that identify the steps where pyconsul intentionally responds differently.
@@ -200,7 +201,7 @@ The web UI has its own headers, and reports when it is disabled. A transaction a
 key. A failed token lookup is not cached as an unknown token, as in 1.16. A rule with two access levels is rejected, as
 is a subset filter that cannot be parsed. Hidden rows are treated as absent, including in indexes and denials, and an
 unnamed query requires a permission (docs/internals/acl.md). A changed response always has a higher index and wakes its
-watchers, even where Consul's stay blocked (docs/internals/rpc.md#indexes).
+watchers, even where Consul's stay blocked. So a restore raises the index of a list (docs/internals/rpc.md#indexes).
 """
 OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/captured-token": ("step 23 ", "step 29 ", "step 30 ", "step 32 ", "indexes: recorded 30 and 33,"),
@@ -212,6 +213,7 @@ OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/tokens": ("indexes: recorded 33 and 33,",),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
     "kv/sizes": ("step 5 ", "step 6 "),
+    "snapshot/basic": ("indexes: recorded 16 and 16,",),
 }
 """The intentionally different steps for later versions, in the format of OURS. See docs/reference/versions.md."""
 
