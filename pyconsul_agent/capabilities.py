@@ -43,7 +43,8 @@ class Support(NamedTuple):
     """Who has a capability: pyconsul from `release` on, and an agent that presents Consul `consul` or later.
 
     A capability with a `tag` is recognized by that name in CAPABILITIES_TAG, and not by the agent's release. Give a
-    tag to every new capability, because a main between two releases still reports the earlier one.
+    tag to every new capability that other agents ask for, because a main between two releases still reports the
+    earlier one.
     """
 
     description: str
@@ -74,6 +75,8 @@ class Capability(enum.Enum):
     PROBLEMS = Support("remembering missing services and machines", (0, 5, 0), tag="problems")
     SYNC_REQUESTS = Support("reporting its checks when the leader asks", (0, 8, 0), tag="sync")
     ORPHANED_CHECKS = Support("statuses of checks whose tokens were deleted", (0, 9, 0), tag="orphans")
+    CONSUL_MARKER = Support("a marker that keeps Consul out of its data directory", (0, 11, 0))
+    SECRET_FILES = Support("keys that name the file of a secret", (0, 11, 0))
 
 
 ANNOUNCED = tuple(capability.value.tag for capability in Capability if capability.value.tag)

@@ -1,4 +1,4 @@
-"""Reads from a server's files which enrollment features are in use, so that a rollback can name what it would undo."""
+"""A server's files in a rollback: which enrollment features it would undo, and what an older release must not find."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.ops.cluster.enrollment.server.roster import ROSTER_FILE, read_roster
+from pyconsul_agent.runtime.raft import consul_marker
 from pyconsul_agent.structs.enrollment import Identity
 
 
@@ -27,3 +28,8 @@ def enrollment_features_in_use(files: Files, data_dir: str) -> set[Capability]:
     if roster.ephemeral_tokens or any(machine.retire_after_s for machine in roster.machines):
         in_use.add(Capability.EPHEMERAL_MACHINES)
     return in_use
+
+
+def remove_consul_marker(data_dir: str) -> None:
+    """Remove the marker. An older release would take it for Consul's log when it creates a log. Raises OSError."""
+    consul_marker.remove(f"{data_dir}/raft")

@@ -1,4 +1,4 @@
-"""Refuses to switch a server to an older release that would lose a feature in use."""
+"""Refuses to switch a machine to an older release that would lose a feature in use."""
 
 from __future__ import annotations
 
@@ -13,6 +13,7 @@ from pyconsul_agent.cli.commands.install_outcome import operator_client
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.secret_files import secret_file_keys
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.history import FROM_CONFIGURATION
@@ -34,6 +35,8 @@ def refuse_losing_features(context: Context, options: Options, release: Release)
     version = ".".join(map(str, release))
     if release < OLDEST_RELEASE:
         raise Failure(_refusal_message(f"release {version} cannot share a cluster with this one"))
+    if (keys := secret_file_keys(options)) and not release_supports(release, Capability.SECRET_FILES):
+        raise Failure(_refusal_message(f"release {version} would not start with these keys: {', '.join(keys)}"))
     if options.server and not release_supports(release, Capability.PROBLEMS):
         context.err.write(f"While a {version} server leads, missing services and machines are not reported.\n")
     missing_features = {capability for capability in RISK_BY_CAPABILITY if not release_supports(release, capability)}

@@ -11,6 +11,7 @@ from typing import Any
 
 from pyconsul_agent.api.operator import Operator
 from pyconsul_agent.app.preflight import check_options
+from pyconsul_agent.app.rollback import remove_consul_marker
 from pyconsul_agent.capabilities import (
     Capability,
     release_supports,
@@ -50,6 +51,8 @@ def switch_release(context: Context, program: Sequence[str], environ: Mapping[st
         unit = dataclasses.replace(unit, pinned_flags=tuple(_remembered_flags(context, options)))
     if options.server and systemd.state().is_running:
         _prepare_server(context, options)
+    if not release_supports(release, Capability.CONSUL_MARKER):
+        remove_consul_marker(options.data_dir)
 
     # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
     old_rollback_program = releases.previous_program()

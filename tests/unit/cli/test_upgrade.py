@@ -12,8 +12,9 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_rollback, install_switch
+from pyconsul_agent.cli.commands import install, install_rollback, install_switch, upgrade
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.runtime.raft import consul_marker
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
 
@@ -304,6 +305,40 @@ def test_server_rollback_warns_if_missing_services_will_not_be_reported(system, 
     assert ("missing services and machines are not reported" in err) == warns
 
 
+@pytest.mark.parametrize(
+    ("release", "content", "is_kept"),
+    [
+        ((0, 10, 0), consul_marker.MARKER, False),
+        ((0, 11, 0), consul_marker.MARKER, True),
+        ((0, 10, 0), b"a log of Consul", True),
+    ],
+)
+def test_rollback_removes_only_a_marker_that_the_release_does_not_know(system, monkeypatch, release, content, is_kept):
+    command("upgrade", "2")
+    path = install.DATA_DIR / "raft/raft.db"
+    path.parent.mkdir(parents=True)
+    path.write_bytes(content)
+    monkeypatch.setattr(releases, "release_of", lambda *_: release)
+    assert (command("upgrade", "-rollback")[0], active(), path.exists()) == (0, "1", is_kept)
+
+
+@pytest.mark.parametrize("is_readable", [True, False])
+def test_rollback_changes_nothing_if_the_release_cannot_read_secret_files(system, monkeypatch, tmp_path, is_readable):
+    command("upgrade", "2")
+    (install.DATA_DIR / "raft").mkdir(parents=True)
+    consul_marker.write(f"{install.DATA_DIR}/raft")
+    if is_readable:
+        (tmp_path / "credential").write_text("secret\n")
+    (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 10, 0))
+
+    code, _, err = command("upgrade", "-rollback")
+
+    assert (code, active(), len(system.starts)) == (1, "2", 2)
+    assert "nothing was changed, because release 0.10.0 would not start with these keys: acl.tokens.agent_file" in err
+    assert consul_marker.has_marker(f"{install.DATA_DIR}/raft")
+
+
 def test_upgrade_rejects_incompatible_release(system, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 1, 0))
     code, _, err = command("upgrade", "2")
@@ -373,7 +408,9 @@ def test_upgrade_uses_a_newer_system_python_if_its_own_lacks_venv(system, monkey
     assert active() == version
 
 
-def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path):
+def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path, monkeypatch):
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 11, 0))
+    monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)  # so that this process switches
     (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
     for arguments in (("install", "-bind=10.0.0.9"), ("upgrade", "2")):
         code, _, err = command(*arguments)
