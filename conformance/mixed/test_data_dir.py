@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from conformance.mixed.test_moving import GUIDE, MANAGEMENT_TOKEN, api
+from conformance.mixed.moving import GUIDE, MANAGEMENT_TOKEN, api
 from tests.support import programs
 from tests.support.agents import Agent, Program, Start
 from tests.support.processes import OURS

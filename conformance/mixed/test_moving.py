@@ -18,6 +18,7 @@ from typing import Any
 import pytest
 
 from conformance.dns.query import send_query
+from conformance.mixed.moving import GUIDE, MANAGEMENT_TOKEN, api
 from tests.support.agents import Agent, Program, Start
 from tests.support.certificates import ServerFiles
 from tests.support.processes import OURS, ROOT
@@ -25,21 +26,11 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
-MANAGEMENT_TOKEN = "5d1c0e7a-0000-4000-8000-000000000001"
-GUIDE = (ROOT / "docs/guides/from-consul.md").read_text()
 WAIT_S = 120.0
 FINDINGS_SETTLE_S = 16.0
 """Longer than a server's scan of its state, followed by one diagnosis."""
 DNS_TEMPLATE = {"TemplatedPolicies": [{"TemplateName": "builtin/dns"}]}
 WEB = {"Node": "external", "Address": "192.0.2.1", "Service": {"Service": "web"}}
-
-
-def api(agent: Agent, method: str, path: str, body: object = b"") -> Any:
-    """Send a request with the management token. Raises OSError unless it succeeds."""
-    answer = agent.request(method, path, body, **{"X-Consul-Token": MANAGEMENT_TOKEN})
-    if answer.status != 200:
-        raise OSError(f"{answer.status} {answer.body}")
-    return answer.body
 
 
 class Site:

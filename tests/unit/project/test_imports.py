@@ -169,6 +169,7 @@ ALLOWED: dict[str, set[str]] = {
     "cli.settings": {"acl", "api", "cli", "interfaces", "state", "wire", "structs", "errors"},
     "cli.commands.upgrade": {"cli", "cli.commands.install_switch"},
     "cli.commands.migrate": {"api", "cli", "cli.commands.validate", "fsm", "state", "wire", "errors", "version"},
+    "cli.commands.migrate_data_dir": {"cli", "cli.commands.migrate", "fsm", "runtime", "state", "structs", "errors"},
     "cli.commands.backup": {"ops", "cli", "env", "structs", "errors"},
     "cli.commands.cluster_recover": {
         "ops",
