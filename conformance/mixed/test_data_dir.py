@@ -84,6 +84,12 @@ def assert_includes(actual: Any, expected: Any, place: str = "") -> None:
         assert actual == expected, place
 
 
+def after_upgrade_from_1_8(bodies: dict[str, Any]) -> dict[str, Any]:
+    """Leave out what Consul 1.10.11 also changes when it moves the intentions of 1.8 to config entries."""
+    changed = {"Hash": None, "CreateIndex": None, "ModifyIndex": None}
+    return bodies | {"/v1/connect/intentions": [row | changed for row in bodies["/v1/connect/intentions"]]}
+
+
 def convert(server: Agent, *flags: str, code: int = 0) -> str:
     actual_code, output = server.command(OURS, "migrate", "data-dir", *flags, str(server.data_dir))
     assert actual_code == code, output
@@ -129,6 +135,7 @@ def test_single_server_moves_in_place_and_back(
     wait_for(lambda: api(server, "PUT", "/v1/kv/restored", b"x"), "a write after the restore", timeout_s=WAIT_S)
     fill(server, "logged")
     before = listings(server)
+    is_1_8 = api(server, "GET", "/v1/agent/self")["Config"]["Version"].startswith("1.8.")
     assert "is in use" in convert(server, code=1)
     server.kill()
 
@@ -136,7 +143,7 @@ def test_single_server_moves_in_place_and_back(
     convert(server, "-dry-run")
     convert(server)
     ours = start(OURS, "s1", f"{net}.1", *flags, f"-present-version={version}")
-    assert_includes(listings(ours), before)
+    assert_includes(listings(ours), after_upgrade_from_1_8(before) if is_1_8 else before)
     assert api(ours, "GET", "/v1/agent/connect/ca/leaf/web")["CertPEM"]
     assert api(ours, "PUT", "/v1/kv/later", b"x")
     ours.close()
