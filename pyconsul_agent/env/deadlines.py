@@ -53,7 +53,7 @@ class Deadlines:
         return self._count
 
     def add(self, item: DeadlineWaiter, deadline: float) -> int:
-        """Call `item.late()` when the loop's clock reaches `deadline`. Return the instant to pass to `remove`."""
+        """Call `item.on_deadline()` when the loop's clock reaches `deadline`. Return the instant for `remove`."""
         tick = int(deadline / RESOLUTION_S) + 1
         if deadline - asyncio.get_running_loop().time() > DISTANT_DEADLINE_S:
             tick += -tick % DISTANT_SPACING_TICKS

@@ -34,10 +34,7 @@ SUMS_NAME = "SHA256SUMS"
 META_BYTES_MAX = 1024 * 1024
 SUMS_BYTES_MAX = 4096
 STATE_BYTES_MAX = 16 * 1024**3
-"""The maximum size of the state in an archive, which is a pyconsul limit.
-
-Callers that know the free disk space pass a lower limit.
-"""
+"""The maximum size of the state in an archive, which is a pyconsul limit."""
 
 TAR_BLOCK_BYTES = 512
 TAR_SIZE_MAX = 8**11 - 1

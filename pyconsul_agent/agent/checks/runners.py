@@ -1,7 +1,7 @@
 """Check runners: coroutines that report results until they are cancelled.
 
-A periodic check runs a probe, which is created by `probe(check, tools, output_bytes_max)` in the module named after the
-check's kind (`structs.checks.KINDS`). That module is imported when the first such check is registered.
+A periodic check runs a probe, which is created by `probe(check, dependencies, output_bytes_max)` in the module named
+after the check's kind (`structs.checks.KINDS`). That module is imported when the first such check is registered.
 """
 
 from __future__ import annotations

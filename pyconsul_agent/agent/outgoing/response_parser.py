@@ -87,7 +87,7 @@ class ResponseParser:
     """
 
     def __init__(self, body: BodySink, *, method: str, follows_redirects: bool, takes_gzip: bool) -> None:
-        """Create a reader. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
+        """Create a parser. `takes_gzip` means that this client requested gzip, so it must decompress the body."""
         self._body_sink = body
         self._has_body = method not in ("HEAD", "CONNECT")
         self._follows_redirects = follows_redirects

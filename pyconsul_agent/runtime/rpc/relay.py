@@ -21,8 +21,8 @@ class Relay:
 
     `server` returns the server to call. `retries` receives each failure with the seconds that the call took, and
     returns whether the general path may repeat the call. `count` receives the number of finished calls, and whether
-    they failed. With `shared`, equal calls in one turn of the loop are sent as one. That is only right for reads.
-    `timeout_s` replaces the pool's timeout.
+    they failed. With `shares_calls`, equal calls in one turn of the loop are sent as one. That is only right for
+    reads. `timeout_s` replaces the pool's timeout.
     """
 
     def __init__(
