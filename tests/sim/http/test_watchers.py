@@ -21,7 +21,8 @@ def test_watcher_tests_cover_every_blocking_route():
         return any(path.startswith(pattern[:-1]) and path not in patterns for path in watched_paths)
 
     assert len(patterns) > 50
-    assert [pattern for pattern in patterns if not is_watched(pattern)] == []
+    unwatched_patterns = [pattern for pattern in patterns if not is_watched(pattern)]
+    assert unwatched_patterns == [], "add a path for each of these routes to tests/support/watching/paths.py"
 
 
 @pytest.mark.heavy

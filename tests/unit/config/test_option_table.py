@@ -265,7 +265,9 @@ def test_every_key_has_effect_or_documented_reason(key):
             f"{key} has an effect: take it out of docs/reference/differences.md, 'Keys without effect'"
         )
     else:
-        assert has_effect, f"{key} changes nothing: give it an effect, or list it in docs/reference/differences.md"
+        assert has_effect, (
+            f"{key} changes nothing: read it in app/settings.py, or list it in docs/reference/differences.md"
+        )
 
 
 def test_docs_list_only_existing_keys():
