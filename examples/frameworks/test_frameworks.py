@@ -46,6 +46,7 @@ async def test_it_is_in_the_catalog_while_it_runs(command, consul, web_env, tmp_
         host, port = free.getsockname()
     words = [sys.executable, "-m", *command.format(host=host, port=port).split()]
     environment = {**os.environ, "HOST": host, "PORT": str(port), "SETTINGS_COPY": str(tmp_path / "settings.json")}
+    environment["ADDRESS"] = host
     environment["HOME"] = str(tmp_path)  # gunicorn creates its control socket there
     server = subprocess.Popen(words, cwd=Path(__file__).parent, env=environment)
     try:

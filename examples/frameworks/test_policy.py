@@ -1,7 +1,8 @@
-"""Tests that web.hcl allows the worker's task and the election, and nothing of another application."""
+"""Tests that web.hcl allows the worker's task, its health and the election, and nothing of another application."""
 
 import pytest
 from with_celery import report
+from worker_health import Heartbeat, report_exit
 
 from pyconsul_agent import PermissionDenied, sync
 
@@ -11,6 +12,20 @@ pytestmark = pytest.mark.consul(acl={"enabled": True, "default_policy": "deny", 
 
 def test_the_task_runs(web_env, pricing):
     assert report() == "white costs 12"
+
+
+def test_the_worker_is_critical_from_a_crash_until_it_runs_again(web_env, consul):
+    def status():
+        return consul.client.agent.checks()["web-worker"].status
+
+    report_exit({"SERVICE_RESULT": "exit-code", "EXIT_STATUS": "1"})
+    assert status() == "critical"
+    Heartbeat()()
+    assert status() == "passing"
+    report_exit({"SERVICE_RESULT": "success", "EXIT_STATUS": "0"})
+    assert status() == "passing"
+    report_exit({"SERVICE_RESULT": "oom-kill"})
+    assert status() == "critical"
 
 
 def test_beat_is_elected(web_env):

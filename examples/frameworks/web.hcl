@@ -1,7 +1,8 @@
-# Register itself, and find other services.
-service "web"     { policy = "write" }
-service_prefix "" { policy = "read" }
-node_prefix ""    { policy = "read" }
+# Register itself and its worker, and find other services.
+service "web"        { policy = "write" }
+service "web-worker" { policy = "write" }
+service_prefix ""    { policy = "read" }
+node_prefix ""       { policy = "read" }
 
 # Its settings. "read" is enough if you change them with another token.
 key_prefix "web/" { policy = "write" }

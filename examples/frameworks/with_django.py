@@ -14,10 +14,31 @@ from django.http import JsonResponse
 from django.urls import path
 from web_settings import LOCAL_COPY, PRICING_URL, Settings
 
-from pyconsul_agent import WebService
+from pyconsul_agent import Check, WebService
 
-settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["localhost", "testserver", "web.service.consul"])
-service = WebService("web", address=os.environ.get("ADDRESS", ""), port=int(os.environ.get("PORT", "8000")))
+ADDRESS = os.environ.get("ADDRESS", "")
+PORT = int(os.environ.get("PORT", "8000"))
+
+settings.configure(
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["localhost", "testserver", "web.service.consul"],
+    # Without DEBUG, Django only mails a view's traceback to ADMINS. This also writes it to the journal.
+    LOGGING={
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"stderr": {"class": "logging.StreamHandler"}},
+        "root": {"handlers": ["stderr"]},
+    },
+)
+
+
+def serving_check():
+    """Return a check that requests a real view. The service's heartbeat proves only that a process exists."""
+    host = f"[{ADDRESS}]" if ":" in ADDRESS else ADDRESS or "127.0.0.1"
+    return Check.http(f"http://{host}:{PORT}/", headers={"Host": "localhost"}, interval="5s", timeout="5s")
+
+
+service = WebService("web", address=ADDRESS, port=PORT, checks=[serving_check()])
 
 
 @functools.lru_cache(maxsize=1)

@@ -6,6 +6,7 @@ The test changes nothing that the pages do not. It only fills in their placehold
 import json
 import re
 import shlex
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
@@ -14,7 +15,7 @@ import pytest
 
 from conformance.alerts import NO_WEB, RECEIVER_PROGRAM, receiver_urls, wait_for_message
 from conformance.stack.enrolled import ADMIN_TOKEN
-from conformance.stack.recipes import complete_recipe
+from conformance.stack.recipes import Recipe, complete_recipe
 from tests.integration.machines_support import CHECKOUT, create_machines
 from tests.support.waiting import wait_for, wait_for_value
 
@@ -23,6 +24,30 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machi
 VISITOR = """while sleep 0.1; do
     for path in / /price; do curl -s -o /dev/null -w '%{http_code}\\n' http://localhost:8000$path; done
 done >> /run/visits"""
+
+BREAKABLE_VIEW = """
+import pathlib, time
+
+def breakable_color(request):
+    if pathlib.Path("/run/fail").exists():
+        raise RuntimeError("the database is gone")
+    while pathlib.Path("/run/hang").exists():
+        time.sleep(0.2)
+    return color(request)
+
+urlpatterns[0] = path("", breakable_color)
+"""
+BREAKABLE_WORKER = """
+import threading
+from celery.signals import worker_ready
+
+@worker_ready.connect
+def crash_soon(**_):
+    if os.path.exists("/run/crash"):
+        threading.Timer(8, os._exit, [1]).start()
+"""
+"""It crashes after it has reported that it runs, which is harder to notice than a failed start."""
+SHORT_AFTER_S = 45
 
 
 class Shell:
@@ -52,7 +77,7 @@ class Shell:
 
 
 class Site:
-    """Three servers, the application's machine, and a machine outside that receives alerts and backups."""
+    """The servers, the application's machine, and a machine outside that receives alerts and backups."""
 
     def __init__(self, machines):
         self.shells = [Shell(machine) for machine in machines]
@@ -78,7 +103,7 @@ def site():
         print(site.received(), site.host.log("'web*'", "-n 60"))
 
 
-def start_cluster(page, site):
+def start_cluster(page, site, until="all is well"):
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda shell: shell.run(f"cd {CHECKOUT} && sudo scripts/install"), site.shells))
     output = page.run("install -init", site.first)
@@ -86,7 +111,7 @@ def start_cluster(page, site):
         prefix = "PYC1-client-" if shell is site.host else "PYC1-server-"
         token = re.search(rf"{prefix}\S+", output)[0]
         page.run(prefix, shell, {f"{prefix}...": token, "10.0.0.1": site.first.address})
-    wait_for(lambda: "all is well" in page.run("troubleshoot", site.host), "all is well", every_s=2)
+    wait_for(lambda: until in page.run("troubleshoot", site.host), until, every_s=2)
 
 
 def try_a_token(page, application_page, site):
@@ -201,12 +226,14 @@ def test_guides_end_with_an_application_that_survives_a_reboot_and_is_watched(si
         assert "raised unexpected" not in host.log("web-worker")
         page.run("CONSUL_CACERT", host)
         check_application(page, site, "yellow")
-        assert "10 passed" in page.run("pytest -q", host)
+        assert "12 passed" in page.run("pytest -q", host)
         wait_for_message(site.received, "RESOLVED in dc1: Service web ")
         reboot(page, site)
         page.run("services deregister", site.first)
 
-    wait_for_value(lambda: set(site.read("catalog/services")), {"consul", "web"}, "no trial service is left")
+    wait_for_value(
+        lambda: set(site.read("catalog/services")), {"consul", "web", "web-worker"}, "no trial service is left"
+    )
     (instance,) = site.read("catalog/service/web")
     url = f"http://{instance['ServiceAddress'] or instance['Address']}:{instance['ServicePort']}/"
     assert host.run(f"curl -fsS -H 'Host: web.service.consul' {url}") == '{"color": "purple"}'
@@ -214,5 +241,74 @@ def test_guides_end_with_an_application_that_survives_a_reboot_and_is_watched(si
 
     earlier_messages = site.received()
     host.run("systemctl stop web")
-    assert site.read("agent/services") == {}
+    assert "web-8000" not in site.read("agent/services")
     wait_for_message(lambda: site.received().removeprefix(earlier_messages), NO_WEB)
+
+
+@pytest.fixture
+def small_site():
+    with create_machines(3, is_bare=True) as machines:
+        site = Site(machines)
+        yield site
+        print(site.received(), site.host.log("'web*'", "-n 60"))
+
+
+def service_messages(site):
+    """Return the status and the service of each message about a service."""
+    return re.findall(r"^([A-Z]+) in dc1: Service (\S+) ", site.received(), re.MULTILINE)
+
+
+def wait_for_messages(site, expected):
+    wait_for(
+        lambda: len(service_messages(site)) >= len(expected), f"the message {expected[-1]}", timeout_s=240, every_s=2
+    )
+    assert service_messages(site) == expected
+
+
+def break_and_repair(site, fault, service):
+    """Switch a fault on, wait for its alert, and switch it off again."""
+    expected = [*service_messages(site), ("CRITICAL", service)]
+    site.host.run(f"touch /run/{fault}")
+    if fault == "crash":
+        site.host.run("systemctl restart web-worker")
+    wait_for_messages(site, expected)
+    if service == "web":
+        assert site.instances() == []
+    site.host.run(f"rm /run/{fault}")
+    expected.append(("RESOLVED", service))
+    wait_for_messages(site, expected)
+
+
+def test_a_broken_application_sends_one_alert_and_routine_work_none(small_site):
+    site = small_site
+    host = site.host
+    page = Recipe("python-production")
+    production = Recipe("production")
+    start_cluster(production, site, until="is in a cluster of 2")
+    try_a_token(production, page, site)
+    start_application(page, site)
+    fill = receiver_urls(site.outside.address) | {'"2m"': f'"{SHORT_AFTER_S}s"'}
+    production.write("/etc/pyconsul.d/notifications.hcl", site.first, fill=fill)
+    production.run("systemctl reload", site.first)
+
+    host.machine.ok("cat >> /srv/web/with_django.py", BREAKABLE_VIEW)
+    host.machine.ok("cat >> /srv/web/with_celery.py", BREAKABLE_WORKER)
+    deploy(page, site)
+    host.machine.power_off()
+    host.machine.boot()
+    wait_for(site.instances, "web is listed again")
+    wait_for(lambda: site.read("health/service/web-worker?passing"), "the worker is listed again")
+    time.sleep(SHORT_AFTER_S + 10)  # only time can show that nothing is sent
+    assert not re.search("^[A-Z]+ in dc1: (Service|Node) ", site.received(), re.MULTILINE)
+
+    worker_process = host.run("systemctl show -p MainPID web-worker")
+    host.run("cp /srv/web/with_celery.py good.py; echo 'def unfinished(' >> /srv/web/with_celery.py")
+    with pytest.raises(ValueError, match=r"Job for web\.service failed"):
+        page.run("systemctl reload", host)
+    assert host.run("systemctl show -p MainPID web-worker") == worker_process
+    host.run("cp good.py /srv/web/with_celery.py")
+
+    break_and_repair(site, "fail", "web")
+    assert "RuntimeError: the database is gone" in host.log("web")
+    break_and_repair(site, "crash", "web-worker")
+    break_and_repair(site, "hang", "web")
