@@ -13,6 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from pyconsul_agent import patterns
+from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import Duration
@@ -32,7 +33,9 @@ LABEL_PREFIX = "SERVICE_"
 PORT_KEY_PATTERN = patterns.pattern(r"(\d+)_(.+)")
 NAME_KEY_PATTERN = patterns.pattern(r"(?:\d+_)?NAME")
 DEFAULT_INTERVAL = "10s"
-CHECKS = ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC")
+CHECKS = ("CHECK_HTTP", "CHECK_HTTPS", "CHECK_TCP", "CHECK_TTL", "CHECK_SCRIPT", "CHECK_GRPC", "CHECK_HEALTHCHECK")
+HEALTHCHECK_TTL = "5m"
+"""How long Docker's verdict counts. It is read every minute, so this outlasts a restart of the engine."""
 CHECK_OPTION_KEYS = frozenset(
     {
         "CHECK_INTERVAL",
@@ -66,6 +69,8 @@ class ContainerService(Record):
     service: NodeService
     checks: tuple[CheckType, ...]
     ignored: tuple[str, ...] = ()
+    follows_healthcheck: bool = False
+    """Whether its only check is a TTL check that must be given the result of `healthcheck_result`."""
 
 
 def container_services(
@@ -97,6 +102,19 @@ def failing_state(container: Mapping[str, Any]) -> str | None:
     if state.get("Paused"):
         return "paused"
     return "unhealthy" if (state.get("Health") or {}).get("Status") == "unhealthy" else None
+
+
+def healthcheck_result(container: Mapping[str, Any]) -> tuple[str, str]:
+    """Return a check's status and output for the engine's verdict. The command's own output may contain secrets."""
+    state = container.get("State") or {}
+    if state.get("Paused"):
+        return CRITICAL, "The container is paused"
+    verdict = (state.get("Health") or {}).get("Status")
+    if verdict == "healthy":
+        return PASSING, "Docker reports the container as healthy"
+    if verdict in ("starting", "unhealthy"):
+        return CRITICAL, f"Docker reports the container as {verdict}"
+    return CRITICAL, "The container has no HEALTHCHECK"
 
 
 def container_ports(container: Mapping[str, Any], address_mode: AddressMode, address: str) -> list[Port]:
@@ -227,6 +245,8 @@ def _describe_service(
         raise ValueError(re.sub(r"\*+", "***", problem))  # the error is logged, so mask the value
     if problem := meta_problem(service.meta):
         raise ValueError(problem)
+    if not _bool_setting(port_settings, "CHECK_HEALTHCHECK"):
+        port_settings.pop("CHECK_HEALTHCHECK", None)
     kind = next((kind for kind in CHECKS if port_settings.get(kind)), "")
     check_keys = [key for key, text in port_settings.items() if text and key.startswith("CHECK_")]
     ignored_labels = tuple(
@@ -239,7 +259,7 @@ def _describe_service(
         )
     check = _build_check(port_settings, kind, port.address or address, port.host_port)
     ignored_labels += _labels_of_unknown_ports(container, settings)
-    return ContainerService(service, (check,) if check else (), ignored_labels)
+    return ContainerService(service, (check,) if check else (), ignored_labels, kind == "CHECK_HEALTHCHECK")
 
 
 def _build_check(settings: Mapping[str, str], kind: str, address: str, port: int) -> CheckType | None:
@@ -254,6 +274,9 @@ def _build_check(settings: Mapping[str, str], kind: str, address: str, port: int
     if status and status not in STATUSES:
         raise ValueError(f"SERVICE_CHECK_INITIAL_STATUS must be one of {', '.join(sorted(STATUSES))}")
     reap_after = _duration_setting(settings, "CHECK_DEREGISTER_AFTER")
+    if kind == "CHECK_HEALTHCHECK":
+        ttl = parse_duration(HEALTHCHECK_TTL)
+        return CheckType(name="Docker HEALTHCHECK", ttl=ttl, deregister_critical_service_after=reap_after)
     if kind == "CHECK_TTL":
         return CheckType(
             ttl=_duration_setting(settings, kind), status=status, deregister_critical_service_after=reap_after

@@ -20,7 +20,9 @@ from pyconsul_agent.agent.containers.description import (
     ContainerService,
     container_services,
     failing_state,
+    healthcheck_result,
 )
+from pyconsul_agent.agent.registry import NotTTL
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -53,7 +55,7 @@ class Services(Protocol):
 
 
 class Registry(Protocol):
-    """The part of `agent.registry` that adds and removes services."""
+    """The part of `agent.registry` that adds and removes services, and updates their checks."""
 
     @property
     def state(self) -> Services: ...
@@ -61,6 +63,7 @@ class Registry(Protocol):
         self, service: NodeService, checks: Iterable[CheckType], *, token: str = "", replace_checks: bool = False
     ) -> None: ...
     def remove_service(self, identity: str) -> bool: ...
+    def update_ttl(self, identity: str, status: str, output: str) -> None: ...
 
 
 ServiceAuthorizer = Callable[[NodeService, Iterable[CheckType]], None]
@@ -128,7 +131,8 @@ class ContainerRegistrar:
         Scans run more often while it is nonzero, because the permission may be granted soon.
         """
         self._token = token
-        self._tokens_used: dict[str, str] = {}
+        self._tokens_used: dict[str, str | None] = {}
+        """The secret that each service was registered with. None makes the next scan register it again."""
         self._engine = engine
         self._registry = registry
         self._log = log
@@ -206,6 +210,8 @@ class ContainerRegistrar:
         services_by_id: dict[str, ContainerService] = {}
         refusals: dict[str, str] = {}
         unchecked_ids: dict[str, list[str]] = {}
+        verdicts: dict[str, tuple[str, str]] = {}
+        earlier_details = self._container_details
         self._container_details = await self._inspect_containers(changed_ids)
         for identity, container in self._container_details.items():
             try:
@@ -218,9 +224,27 @@ class ContainerRegistrar:
                 if (name := service.service.id) in services_by_id:
                     refusals[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
                 services_by_id[name] = service
+                verdicts.pop(name, None)
+                # A remembered response is no evidence, so it must not keep the check from expiring.
+                if service.follows_healthcheck and container is not earlier_details.get(identity):
+                    verdicts[name] = healthcheck_result(container)
         self._log_refusals(refusals)
         await self._sync_services(services_by_id)
+        self._report_verdicts(verdicts, services_by_id)
         self._log_failing_containers(unchecked_ids)
+
+    def _report_verdicts(
+        self, verdicts: Mapping[str, tuple[str, str]], desired: Mapping[str, ContainerService]
+    ) -> None:
+        """Give each service's check the status and output that stand for its container's HEALTHCHECK."""
+        for name, (status, output) in verdicts.items():
+            if self._known_services.get(name) != desired[name]:
+                continue  # its registration was refused, so a check with this ID is not the container's
+            try:
+                self._registry.update_ttl(f"service:{name}", status, output)
+            except NotTTL:
+                self._log.warn("a container's check was removed or replaced, and is registered again", service=name)
+                self._tokens_used[name] = None
 
     async def _inspect_containers(self, changed_ids: Set[str] | None) -> dict[str, Any]:
         """Return the details of the running containers, by ID. Raises NetError."""

@@ -11,6 +11,7 @@ from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.containers.description import container_services
 from pyconsul_agent.agent.containers.registration import ContainerRegistrar
 from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
+from pyconsul_agent.agent.registry import NotTTL
 from pyconsul_agent.app.factories import make_container_registrar
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import real_env
@@ -133,6 +134,7 @@ class Registry:
     def __init__(self, **services):
         self.services = services
         self.added = 0
+        self.reports = []
         self.state = SimpleNamespace(live_services=lambda: dict(self.services))
 
     def add_service(self, service, checks, *, token, replace_checks):
@@ -142,6 +144,9 @@ class Registry:
 
     def remove_service(self, name):
         del self.services[name]
+
+    def update_ttl(self, check_id, status, output):
+        self.reports.append((check_id, status, output))
 
 
 until = partial(eventually, timeout_s=60, every_s=0.01)
@@ -397,3 +402,78 @@ def test_paused_or_unhealthy_container_without_check_is_logged_once_per_transiti
         assert len(registry.services) == 3
 
     run_with_registrar(tmp_path, scenario, Registry())
+
+
+HEALTHCHECK_LABEL = {"SERVICE_CHECK_HEALTHCHECK": "true"}
+
+
+def test_healthcheck_label_must_be_true_and_yields_to_other_checks():
+    def derive(**labels):
+        (registration,) = derive_services(ports={"80/tcp": 8000}, labels=labels)
+        return registration
+
+    assert derive(**HEALTHCHECK_LABEL).checks[0].ttl == duration(300)
+    assert derive(SERVICE_CHECK_HEALTHCHECK="false").checks == ()
+    assert derive(SERVICE_80_CHECK_HEALTHCHECK="false", **HEALTHCHECK_LABEL).checks == ()
+    with_http = derive(SERVICE_CHECK_HTTP="/", **HEALTHCHECK_LABEL)
+    assert (with_http.follows_healthcheck, with_http.ignored) == (False, ("SERVICE_CHECK_HEALTHCHECK",))
+    with pytest.raises(ValueError, match="SERVICE_CHECK_HEALTHCHECK must be true or false"):
+        derive(SERVICE_CHECK_HEALTHCHECK="curl /")
+
+
+@pytest.mark.gate
+def test_check_follows_dockers_verdict_without_its_output(tmp_path):
+    async def scenario(engine, registry, log):
+        async def reported(status, output):
+            await until(lambda: registry.reports[-1:] == [("service:n1:shop:80", status, output)])
+
+        engine.run("shop", ports={"80/tcp": 8001}, labels=HEALTHCHECK_LABEL)
+        await reported("critical", "The container has no HEALTHCHECK")
+        for verdict, status in (("starting", "critical"), ("unhealthy", "critical"), ("healthy", "passing")):
+            health = {"Status": verdict, "Log": [{"Output": "hunter2"}]}
+            engine.change_state("shop", f"health_status: {verdict}", Health=health)
+            await reported(status, f"Docker reports the container as {verdict}")
+        engine.change_state("shop", "pause", Paused=True)
+        await reported("critical", "The container is paused")
+        assert {check_id for check_id, _, _ in registry.reports} == {"service:n1:shop:80"}
+
+    run_with_registrar(tmp_path, scenario, Registry())
+
+
+class OneContainerEngine:
+    """An engine with one container that has the label. Its inspection can be made to fail."""
+
+    is_slow = False
+
+    async def get(self, path):
+        if path == "/containers/json":
+            return [{"Id": "id-shop"}]
+        if self.is_slow:
+            raise NetError("timeout")
+        return container("shop", ports={"80/tcp": 8001}, labels=HEALTHCHECK_LABEL)
+
+
+def test_only_a_fresh_inspection_renews_the_healthcheck():
+    engine = OneContainerEngine()
+    registry = Registry()
+    registrar = ContainerRegistrar(engine, registry, Recorder(), "published", node="n1", address="10.0.0.1")
+    run_async(registrar.sync_services())
+    run_async(registrar.sync_services())
+    assert len(registry.reports) == 2
+    engine.is_slow = True
+    run_async(registrar.sync_services())
+    assert (len(registry.reports), list(registry.services)) == (2, ["n1:shop:80"])
+
+
+def test_removed_healthcheck_is_registered_again():
+    def refuse(check_id, status, output):
+        raise NotTTL(check_id)
+
+    registry = Registry()
+    registry.update_ttl = refuse
+    registrar = ContainerRegistrar(
+        OneContainerEngine(), registry, Recorder(), "published", node="n1", address="10.0.0.1"
+    )
+    run_async(registrar.sync_services())
+    run_async(registrar.sync_services())
+    assert registry.added == 2
