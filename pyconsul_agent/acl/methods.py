@@ -264,6 +264,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "KVS.List": _READ_FILTERED,
     "KVS.ListKeys": ANY_VALID_TOKEN.with_endpoint_check(_KEY_LIST_DESCRIPTION),
     "KVS.Page": ANY_VALID_TOKEN.with_endpoint_check(_KEY_LIST_DESCRIPTION),
+    "Notification.Status": OPERATOR_READ,
     "Notification.Test": OPERATOR_WRITE,
     "Operator.AutopilotGetConfiguration": _AUTOPILOT_READ,
     "Operator.AutopilotSetConfiguration": _AUTOPILOT_WRITE,

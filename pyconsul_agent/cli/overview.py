@@ -52,7 +52,7 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
     instances = [(node, instance) for node in nodes for instance in node["Services"] or ()]
     if service:
         instances = [(node, instance) for node, instance in instances if instance["Service"].lower() == service.lower()]
-    problems = [] if catalog_error else read_problems(api)
+    problems, standbys = ([], set()) if catalog_error else _read_problem_list(api)
     findings = _excuse_maintenance(diagnosis.get("Findings") or (), problems)
     unknown_problems = [problem for problem in problems if problem["Severity"] == "unknown"]
     if service:
@@ -60,7 +60,17 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
     if service and not instances and not catalog_error and not problems:
         acl_hint = ", or ACLs hide it from this token" if is_partial is not False else ""
         raise Failure(f"The service {quote(service)} has no instances{acl_hint}")
-    failing_rows = [row for node, instance in instances if (row := _failing_row(node, instance))]
+    failing_rows = []
+    passing_rows = []
+    standby_rows = []
+    for node, instance in instances:
+        is_standby = (node["Node"], instance["ID"]) in standbys
+        if failing_row := _failing_row(node, instance, is_standby=is_standby):
+            failing_rows.append(failing_row)
+        elif is_standby:
+            standby_rows.append({"Service": instance["Service"], **_address_row(node, instance)})
+        elif service:
+            passing_rows.append(_address_row(node, instance))
     if not service:
         failing_rows += [row for node in nodes if not node["Services"] and (row := _failing_row(node, None))]
     failing_rows.sort(key=lambda row: (STATUS_ORDER.index(row["Status"]), row["Service"], row["Node"], row["ID"]))
@@ -76,7 +86,8 @@ def overview(api: API, service: str, recovery_clients: Callable[[], Iterable[API
         "Findings": findings,
         **split_maintenance([*problems, *unknown_problems] if service else problems),
         "Failing": failing_rows,
-        **({"Passing": _passing_rows(instances)} if service else {}),
+        **({"Passing": passing_rows} if service else {}),
+        **({"Standbys": standby_rows} if standby_rows else {}),
     }
 
 
@@ -95,20 +106,27 @@ def _excuse_maintenance(findings: Sequence[Row], problems: Sequence[Row]) -> lis
 
 def read_problems(api: API) -> list[Row]:
     """Return the servers' problems and maintenance. If some cannot be read, a problem of unknown severity says so."""
+    problems, _ = _read_problem_list(api)
+    return problems
+
+
+def _read_problem_list(api: API) -> tuple[list[Row], set[tuple[str, str]]]:
+    """Return the result of `read_problems`, and the node and ID of each instance that the servers call a standby."""
     try:
         reply = api.json(command_calls.problems()) or {}
     except APIError as error:
         if error.status == 403:  # the findings are hidden too, and say so
-            return []
+            return [], set()
         if error.status == 404:
             summary = "Missing services and machines are not known: this agent or its servers cannot list them."
-            return [_unknown_problem(summary, "Upgrade them, or run the command on an upgraded server.")]
-        return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")]
+            return [_unknown_problem(summary, "Upgrade them, or run the command on an upgraded server.")], set()
+        return [_unknown_problem(f"The problems of services and machines could not be read: {error}", "")], set()
     problems: list[Row] = list(reply.get("Problems") or ())
     if hidden_count := reply.get("Hidden"):
         summary = f"ACLs hide further problems from this token: {hidden_count}."
         problems.append(_unknown_problem(summary, "Use a token that can read all nodes and services."))
-    return [*problems, *(reply.get("Maintenance") or ())]
+    standbys = {(row["Node"], row["ServiceID"]) for row in reply.get("Standbys") or ()}
+    return [*problems, *(reply.get("Maintenance") or ())], standbys
 
 
 def split_maintenance(rows: Sequence[Row]) -> Document:
@@ -161,17 +179,13 @@ def _unknown_problem(summary: str, action: str) -> Row:
     return {**texts, "Details": [], "Services": [], "Down": [], "Missing": [], "HasChecks": False}
 
 
-def _passing_rows(instances: Sequence[tuple[Row, Row]]) -> list[Document]:
-    return [
-        {
-            "ID": instance["ID"],
-            "Node": node["Node"],
-            "Address": instance["Address"] or node["Address"],
-            "Port": instance.get("Port", 0),
-        }
-        for node, instance in instances
-        if not _failing_row(node, instance)
-    ]
+def _address_row(node: Row, instance: Row) -> Document:
+    return {
+        "ID": instance["ID"],
+        "Node": node["Node"],
+        "Address": instance["Address"] or node["Address"],
+        "Port": instance.get("Port", 0),
+    }
 
 
 def is_critical(overview: Row) -> bool:
@@ -248,17 +262,14 @@ def _fetch_nodes(api: API, *, is_stale: bool) -> tuple[Sequence[Row], str, bool 
     return nodes, "", reply.is_filtered
 
 
-def _failing_row(node: Row, instance: Row | None) -> Document | None:
+def _failing_row(node: Row, instance: Row | None, *, is_standby: bool = False) -> Document | None:
     """Return the status row for a failing instance, or for a failing node that has no instances.
 
-    No row is returned if all of its checks pass.
+    No row is returned if all of its checks pass. A standby fails only by its node's checks.
     """
     service_id = instance["ID"] if instance else ""
-    checks = [
-        check
-        for check in node["Checks"] or ()
-        if check["ServiceID"] in ("", service_id) and check["Status"] != "passing"
-    ]
+    owners = ("",) if is_standby else ("", service_id)
+    checks = [check for check in node["Checks"] or () if check["ServiceID"] in owners and check["Status"] != "passing"]
     if not checks:
         return None
     # Maintenance comes first: a drained instance is expected to fail its other checks.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 
 from pyconsul_agent.record import Record
@@ -80,10 +80,12 @@ def failing_instances(store: Store) -> Steps[list[FailingInstance]]:
     return (yield from map_in_slices(list(checks_by_key), to_instance))
 
 
-def failing_states(store: Store, service: str) -> list[str]:
-    """Return the combined state of each failing instance of one service."""
+def failing_states(store: Store, service: str, *, ignored_keys: Container[bytes] = ()) -> list[str]:
+    """Return the combined state of each failing instance of one service, except those with these table keys."""
     states = []
     for row in store.tables.services.iter_lookup("name", fold(service)):
+        if service_key(row.node, row.service.id) in ignored_keys:
+            continue
         keys = (service_key(row.node, ""), service_key(row.node, row.service.id))
         checks = [check for key in keys for check in store.tables.checks.iter_lookup("node_service", key)]
         if failing := [check for check in checks if check.status in (CRITICAL, WARNING)]:

@@ -63,7 +63,13 @@ from pyconsul_agent.structs.key_expiry import IndexedKeyExpiries, KeyExpiryReque
 from pyconsul_agent.structs.key_pages import KeyPage, KeyPageRequest
 from pyconsul_agent.structs.metrics_history import MetricsHistory
 from pyconsul_agent.structs.node_operations import OrderOutcome, OrderReport, OrderRequest, Orders
-from pyconsul_agent.structs.notifications import DismissRequest, NotificationTest, NotificationTestRequest, ProblemList
+from pyconsul_agent.structs.notifications import (
+    DismissRequest,
+    NotificationStatus,
+    NotificationTest,
+    NotificationTestRequest,
+    ProblemList,
+)
 from pyconsul_agent.structs.operator import (
     AutopilotConfig,
     AutopilotHealthReply,
@@ -294,6 +300,9 @@ KVS_LIST = Method("KVS.List", KeyRequest, IndexedDirEntries)
 KVS_LIST_KEYS = Method("KVS.ListKeys", KeyListRequest, IndexedKeyList)
 KVS_PAGE = Method("KVS.Page", KeyPageRequest, KeyPage)
 """Returns one page of a KV listing. This method is a pyconsul extension."""
+NOTIFICATION_STATUS = Method(
+    "Notification.Status", DCSpecificRequest, NotificationStatus, may_be_stale=False, is_ours=True
+)
 NOTIFICATION_TEST = Method("Notification.Test", NotificationTestRequest, NotificationTest, write=True, is_ours=True)
 ORDER_FINISH = Method("Order.Finish", OrderReport, Empty, write=True, is_ours=True)
 ORDER_GIVE = Method("Order.Give", OrderRequest, OrderOutcome, write=True, is_ours=True)

@@ -163,6 +163,14 @@ class MaintenanceStarts(GoStruct):
     starts: Mapping[str, int] | None = wire("Starts", default=None)
 
 
+class Standby(GoStruct):
+    """An instance whose own failing checks are no problem, because they only say that another one has its role."""
+
+    node: str = wire("Node", default="")
+    service_id: str = wire("ServiceID", default="")
+    service: str = wire("ServiceName", default="")
+
+
 class ProblemList(GoStruct):
     """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
 
@@ -170,6 +178,7 @@ class ProblemList(GoStruct):
     hidden: int = wire("Hidden", default=0)
     maintenance: tuple[Problem, ...] = newer_field("Maintenance", default=())
     """The machines and services that maintenance still excuses."""
+    standbys: tuple[Standby, ...] = newer_field("Standbys", default=())
 
 
 class DismissRequest(WriteRequest):
@@ -177,6 +186,22 @@ class DismissRequest(WriteRequest):
 
     datacenter: str = wire("Datacenter", default="")
     service: str = wire("Service", default="")
+
+
+class DeliveryState(GoStruct):
+    """The outcome of the leader's last request to one receiver, or to the heartbeat's URL."""
+
+    outcome: str = wire("Outcome", default="")
+    """`delivered`, `failed`, `paused` for a heartbeat that is withheld, or empty if there has been no request."""
+    age_s: float = wire("AgeSeconds", default=0.0)
+
+
+class NotificationStatus(GoStruct):
+    """The reply of `Notification.Status`. It has no URL, host or error text, because those may be secret."""
+
+    receivers: tuple[DeliveryState, ...] = wire("Receivers", default=())
+    heartbeat: DeliveryState | None = wire("Heartbeat", default=None)
+    """None if no heartbeat is configured."""
 
 
 class NotificationTestRequest(WriteRequest):

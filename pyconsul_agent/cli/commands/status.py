@@ -24,6 +24,10 @@ RATE_LIMITED_S = 3.0
 WATCH_INTERVAL_S = 2.0
 REASON_CHARACTERS_MAX = 120
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
+CLIENT_ADVICE = (
+    "A client has no admin.token. There, pass a token with node:read and service:read, such as an application's, or "
+    "run `sudo pyconsul troubleshoot`, which needs none."
+)
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -74,7 +78,10 @@ def _watch(context: Context, api: API, service: str, *, as_json: bool) -> int:
 
 
 def _explain_error(api: API, error: APIError) -> str:
-    return f"Error reading the status: {error}{denial_advice(api, error.status, 'node:read and service:read')}"
+    advice = denial_advice(api, error.status, "node:read and service:read")
+    if advice and not api.connection.token:
+        advice += f"\n{CLIENT_ADVICE}"
+    return f"Error reading the status: {error}{advice}"
 
 
 def _print_overview(context: Context, summary: Row, *, as_json: bool) -> None:
@@ -108,8 +115,11 @@ def _overview_lines(summary: Row) -> Iterator[str]:
     if away := [row for row in summary.get("Maintenance", ()) if not row["HasChecks"]]:
         yield "\nAway:"
         yield from (f"  {line}" for row in away for line in problem_lines(row))
-    if summary.get("Passing"):
-        yield "\n" + columnize([("Status", "ID", "Node", "Address"), *map(_passing_row, summary["Passing"])])
+    if "Passing" in summary:  # the overview of one service lists all its instances
+        rows = [_address_row("passing", row) for row in summary["Passing"]]
+        rows += [_address_row("standby", row) for row in summary.get("Standbys", ())]
+        if rows:
+            yield "\n" + columnize([("Status", "ID", "Node", "Address"), *rows])
     if summary["Failing"]:
         header = ("Status", "Service", "ID", "Node", "Since", "Reason")
         yield "\n" + columnize([header, *map(_failing_row, summary["Failing"])])
@@ -117,16 +127,17 @@ def _overview_lines(summary: Row) -> Iterator[str]:
 
 def _format_counts(summary: Row) -> str:
     status_counts = Counter(row["Status"] for row in summary["Failing"] if row["Service"])
+    status_counts["standby"] = len(summary.get("Standbys", ()))
     parts = [
         f"{summary['Instances'] - status_counts.total()} passing",
-        *(f"{status_counts[s]} {s}" for s in STATUS_ORDER if status_counts[s]),
+        *(f"{status_counts[s]} {s}" for s in ("standby", *STATUS_ORDER) if status_counts[s]),
     ]
     return f"Nodes: {summary['Nodes']}  Services: {summary['Services']}  Instances: {', '.join(parts)}"
 
 
-def _passing_row(row: Row) -> list[str]:
+def _address_row(status: str, row: Row) -> list[str]:
     address = endpoint(row["Address"], row["Port"]) if row["Port"] else row["Address"]
-    return [printable(cell) for cell in ("passing", row["ID"], row["Node"], address)]
+    return [printable(cell) for cell in (status, row["ID"], row["Node"], address)]
 
 
 def _failing_row(row: Row) -> list[str]:
@@ -144,7 +155,8 @@ STATUS = Command(
     "consul status [options] [SERVICE]",
     "Shows the leader, the findings, missing services and machines, and each failing instance with its node, reason "
     "and start time. With SERVICE, it lists all instances of that service. The exit code is 1 if anything is critical. "
-    "An instance that is in maintenance, or is starting next to a healthy one, is listed but does not count.",
+    "An instance that is in maintenance, or is starting next to a healthy one, is listed but does not count. Nor does "
+    "a standby.",
     run,
     (
         ADMIN_DATA_DIR_FLAG,

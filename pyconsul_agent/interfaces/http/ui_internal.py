@@ -88,6 +88,7 @@ class InternalUI(ServerHandlers):
             Route(
                 ROUTE_PREFIX + "leader-history", (("GET", self.leader_history),), checked_by_servers("operator:read")
             ),
+            Route(ROUTE_PREFIX + "notifications", (("GET", self.notifications),), checked_by_servers("operator:read")),
             Route(ROUTE_PREFIX + "metrics-proxy/", (("GET", self.metrics_proxy),), ANYONE),
         ]
 
@@ -154,6 +155,12 @@ class InternalUI(ServerHandlers):
         """Return the leader's metrics for the last hour: commit time, leader and loop lag at 10 s intervals."""
         rpc_request = DCSpecificRequest(**self._fields(request))
         reply = await self._delegate.call(methods.INTERNAL_METRICS_HISTORY, rpc_request)
+        return self._json(reply, request)
+
+    async def notifications(self, request: Request) -> Response:
+        """Return the outcome of the leader's last request to each receiver, and of its last heartbeat."""
+        rpc_request = DCSpecificRequest(**self._fields(request))
+        reply = await self._delegate.call(methods.NOTIFICATION_STATUS, rpc_request)
         return self._json(reply, request)
 
     async def gateway_services(self, request: Request) -> Response:

@@ -505,9 +505,10 @@ KINDS: Mapping[str, Kind] = {
         "Requesting the findings, for example with `troubleshoot`, makes the agent retry the "
         "registration. `ACL not found` means that the token no longer exists, for example [after a "
         "restore](../guides/recovery.md#after-a-restore)",
-        action="Give the registration's token write access to the node or service, or correct the "
-        "definition. If the token no longer exists, as after a restore, register the service with a "
-        "new one or restart its Nomad job.",
+        action="If the definition has no token, add a token of its own, with `token_file` or `token`. Do not widen the "
+        "anonymous token, which everyone can use. Otherwise give the registration's token write access to the node or "
+        "service, or correct the definition. If the token no longer exists, as after a restore, register the "
+        "service with a new one or restart its Nomad job.",
         hold_s=HOLD_S,
         public="The servers rejected a registration from this agent. Run `troubleshoot` on its machine for details.",
         worsens=("token-too-weak", "registration-orphaned"),
@@ -922,6 +923,20 @@ KINDS: Mapping[str, Kind] = {
         topic=SERVICE,
         covers=_SERVICE_FAILURES,
     ),
+    "role-vacant": Kind(
+        severity=CRITICAL,
+        when="no healthy instance holds one of a service's [roles](../guides/notifications.md#standby-instances)",
+        is_finding=False,
+        topic=SERVICE,
+        covers=_INSTANCE_FAILURES,
+    ),
+    "process-without-role": Kind(
+        severity=CRITICAL,
+        when="a process is registered for several roles, and fails the checks of all of them",
+        is_finding=False,
+        topic=SERVICE,
+        covers=_INSTANCE_FAILURES,
+    ),
     "instance-failing": Kind(
         severity=CRITICAL,
         when="an instance fails a check. It has the severity of that check",
@@ -958,6 +973,14 @@ KINDS: Mapping[str, Kind] = {
         severity=WARNING,
         when="all instances of a service have been in maintenance for an hour. Before that, it is only listed",
         action="End the maintenance with `pyconsul maint -disable`, or deregister the service.",
+        is_finding=False,
+        topic=SERVICE,
+    ),
+    "role-drained": Kind(
+        severity=WARNING,
+        when="a role has had no holder for an hour, because its last holder is in maintenance. Before that, it is "
+        "only listed",
+        action="End the maintenance with `pyconsul maint -disable`, or give the role to another instance.",
         is_finding=False,
         topic=SERVICE,
     ),

@@ -13,7 +13,7 @@ EXTENSION_ROUTES = {
 }
 EXTENSION_ROUTES |= {"/v1/kv-expiry/", "/v1/changes/kept"}
 EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
-EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login")}
+EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login", "notifications")}
 EXTENSION_ROUTES |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}
 EXTENSION_ROUTES |= {"/v1/operator/enrollment/backup-key", "/v1/operator/enrollment/takeover"}
 EXTENSION_ROUTES |= {f"/v1/operator/enrollment/{name}" for name in ("removal-plan", "retirement")}

@@ -18,6 +18,7 @@ from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, topic_of
 from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms
 from pyconsul_agent.ops.monitoring.notifications.incidents import IncidentTable
+from pyconsul_agent.ops.monitoring.notifications.last_delivery import DELIVERED, FAILED, LastDelivery
 from pyconsul_agent.ops.monitoring.notifications.messages import Message, render, render_waiting
 from pyconsul_agent.ops.monitoring.notifications.outbox import RETRY_S, Outbox
 from pyconsul_agent.ops.monitoring.notifications.problems import (
@@ -33,7 +34,7 @@ from pyconsul_agent.state.failing_instances import FailingInstance
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL
-from pyconsul_agent.structs.notifications import FIRING, RESOLVED, TEST, Incident, Problem, Receiver
+from pyconsul_agent.structs.notifications import FIRING, RESOLVED, TEST, Incident, Problem, Receiver, Standby
 from pyconsul_agent.structs.slices import Steps, pause_if_large
 from pyconsul_agent.wire.go.gotime import format_time
 
@@ -81,13 +82,18 @@ class Channel:
         self._error: str | None = None
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
         """The most recently observed conditions, before the receiver's filters are applied."""
+        self._standbys: Sequence[Standby] = ()
         self._paused_until = 0.0
         self._held_back: list[Incident] = []
         """The incidents that the last call of `record` could not open because of `INCIDENTS_MAX`."""
+        self.last_delivery = LastDelivery(self._now)
+        self.receiver = receiver
         self.set_receiver(receiver)
 
     def set_receiver(self, receiver: Receiver) -> None:
         """Apply a receiver's edited settings. Its timers and incidents continue."""
+        if (receiver.url, receiver.headers) != (self.receiver.url, self.receiver.headers):
+            self.last_delivery.forget()
         self.receiver = receiver
         self.alarms.receiver = receiver
         self._rate = TokenBucket(*RATE_LIMITS.get(receiver.format, (-1.0, 0)), self._now())
@@ -125,9 +131,11 @@ class Channel:
         groups: Mapping[Topic, Sequence[Condition]],
         all_conditions: Sequence[Condition],
         failing_instances: Sequence[FailingInstance],
+        standbys: Sequence[Standby],
     ) -> Steps[None]:
         """Update the timers with the conditions that may be sent. `all_conditions` includes the excused ones."""
         self._groups = groups
+        self._standbys = standbys
         yield from pause_if_large(all_conditions)
         problems = [incident.problem for incident in self._open_incidents()]
         unproven = unconfirmed_resolutions(
@@ -192,7 +200,7 @@ class Channel:
         incident = self.alarms.revised(topic, incident)
         if not self.alarms.is_resolved(topic):
             return incident
-        resolution = describe_resolution(incident.problem, self._groups, self._sender.store)
+        resolution = describe_resolution(incident.problem, self._groups, self._sender.store, self._standbys)
         return replace(incident, resolved_at=self._timestamp_ago(), resolution=resolution)
 
     async def _put(self, incident: Incident) -> None:
@@ -221,7 +229,16 @@ class Channel:
         sender = self._sender
         incident = self._new_incident(problem)
         message = render(self.receiver.format, TEST, incident, datacenter=sender.datacenter, sender=sender.name)
-        return await sender.post(self.receiver, message)
+        return await self._post(message)
+
+    async def _post(self, message: Message) -> str:
+        try:
+            response = await self._sender.post(self.receiver, message)
+        except DeliveryError:
+            self.last_delivery.record(FAILED)
+            raise
+        self.last_delivery.record(DELIVERED)
+        return response
 
     async def deliver(self) -> None:
         """Deliver pending messages until cancelled.
@@ -256,7 +273,7 @@ class Channel:
         is_in_memory = pending[0] is self.write_outage
         message, count = render_waiting(self.receiver.format, pending, datacenter=sender.datacenter, sender=sender.name)
         try:
-            await sender.post(self.receiver, message)
+            await self._post(message)
         except DeliveryError as error:
             reason = str(error)
             if reason != self._error:

@@ -26,7 +26,7 @@ from pyconsul_agent.ops.monitoring.problems.grouping import by_topic
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.serf.consul import ROLE_SERVER
 from pyconsul_agent.structs.member import Member, MemberStatus
-from pyconsul_agent.structs.notifications import TEST, Problem, Receiver
+from pyconsul_agent.structs.notifications import TEST, DeliveryState, Problem, Receiver
 
 STEP_S = 1.0
 """The time between evaluations while a timer runs, or while the state keeps changing."""
@@ -103,6 +103,10 @@ class Dispatcher:
         """Return the receivers that have not accepted a waiting message, with the errors."""
         return {channel.receiver.label: channel.error for channel in self._channel_tasks if channel.error}
 
+    def delivery_states(self) -> tuple[DeliveryState, ...]:
+        """Return the outcome of the last request to each receiver."""
+        return tuple(channel.last_delivery.state() for channel in self._channel_tasks)
+
     def test_messages(self) -> list[tuple[str, Awaitable[str]]]:
         """Return the delivery of a test message to each receiver, whatever its filters, with the receiver's label."""
         problem = Problem(kind=TEST, name=TEST, summary=f"This is a test message from the leader {self._sender.name}.")
@@ -136,7 +140,7 @@ class Dispatcher:
             groups[topic] = [*groups.get(topic, ()), *topic_findings]
         all_conditions = [*evaluation.conditions, *findings]
         for channel in list(self._channel_tasks):
-            await run_paced(channel.observe(groups, all_conditions, evaluation.failing_instances))
+            await run_paced(channel.observe(groups, all_conditions, evaluation.failing_instances, evaluation.standbys))
 
     def _track_write_outage(self) -> None:
         """Track the problems that cannot be stored as incidents: a missing leader, and a leader that cannot commit."""

@@ -27,7 +27,7 @@ from pyconsul_agent.ops.monitoring.notifications.messages import Message
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.node import ServerNode
-from pyconsul_agent.structs.notifications import NotificationTest, Receiver, ReceiverResult
+from pyconsul_agent.structs.notifications import NotificationStatus, NotificationTest, Receiver, ReceiverResult
 
 DELIVERY_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 1024
@@ -67,6 +67,7 @@ class Notifications:
         self._dispatcher = Dispatcher(sender, monitor, node.lan_members, options.data_dir)
         self._heartbeat = Heartbeat(monitor, env.clock, log, self._send_heartbeat, self._dispatcher.is_blocked)
         monitor.send_test = self._send_test
+        monitor.read_status = self._status
         self._fatal_error_notifier = FatalErrorNotifier(sender, options.data_dir, lambda: self._receivers)
         self._tasks = TaskOwner(log)
         self._tasks.keep_running(self._heartbeat.run, HEARTBEAT_TASK, is_monitoring=True)
@@ -94,6 +95,10 @@ class Notifications:
         await self._dispatcher.close()
         if fatal_error and self._receivers:
             await self._fatal_error_notifier.send(fatal_error)
+
+    def _status(self) -> NotificationStatus:
+        heartbeat = self._heartbeat.last_delivery.state() if self._heartbeat.url else None
+        return NotificationStatus(receivers=self._dispatcher.delivery_states(), heartbeat=heartbeat)
 
     def _heartbeat_label(self) -> str:
         return f"heartbeat ({urlsplit(self._heartbeat.url).hostname})"

@@ -10,6 +10,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DeliveryError
+from pyconsul_agent.ops.monitoring.notifications.last_delivery import DELIVERED, FAILED, PAUSED, LastDelivery
 from pyconsul_agent.ops.monitoring.problems.monitor import BATCH_S, ProblemMonitor
 
 HEARTBEAT_TASK = "heartbeat"
@@ -48,11 +49,13 @@ class Heartbeat:
         self._reconfigured = Notifier()
         self.error: str | None = None
         """Why the last call failed, while this server is the leader."""
+        self.last_delivery = LastDelivery(self._now)
 
     def configure(self, url: str, interval_s: float) -> None:
         """Apply new settings."""
         if url != self.url:
             self.error = None
+            self.last_delivery.forget()
         self.url = url
         self._interval_s = interval_s
         self._reconfigured.notify()
@@ -63,6 +66,7 @@ class Heartbeat:
             await self._reconfigured.until(lambda: self.url)
             if not self._raft.is_leader:
                 self.error = None
+                self.last_delivery.forget()
                 await self._monitor.changed.after(self._monitor.changed.version)
                 await sleep(BATCH_S)
                 continue
@@ -90,12 +94,14 @@ class Heartbeat:
     async def _beat(self) -> bool:
         """Commit an entry, and then call the URL. Return whether both succeeded."""
         if self._is_paused():
+            self.last_delivery.record(PAUSED)
             return False
         try:
             async with timeout(COMMIT_TIMEOUT_S):
                 await self._raft.barrier()
         except (ConsulError, TimeoutError):
             self._log.debug("skipped a heartbeat, because the cluster cannot commit")
+            self.last_delivery.record(PAUSED)
             return False
         try:
             await self._call(self.url)
@@ -104,6 +110,8 @@ class Heartbeat:
             if reason != self.error:
                 self._log.warn("failed to send a heartbeat", error=reason)
             self.error = reason
+            self.last_delivery.record(FAILED)
             return False
         self.error = None
+        self.last_delivery.record(DELIVERED)
         return True

@@ -16,6 +16,7 @@ from pyconsul_agent.state.failing_instances import (
     failing_states,
     instance_count,
 )
+from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.registration import SERF_HEALTH
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
@@ -28,6 +29,7 @@ from pyconsul_agent.structs.notifications import (
     SERVICES_LISTED_MAX,
     Problem,
     Receiver,
+    Standby,
 )
 
 COMMITS_STALLED = "commits-stalled"
@@ -165,7 +167,9 @@ def _absence_with_service(service: str, groups: Mapping[Topic, Sequence[Conditio
     return None
 
 
-def describe_resolution(problem: Problem, groups: Mapping[Topic, Sequence[Condition]], store: Store) -> str:
+def describe_resolution(
+    problem: Problem, groups: Mapping[Topic, Sequence[Condition]], store: Store, standbys: Sequence[Standby] = ()
+) -> str:
     """Describe how a problem was resolved. `groups` has all conditions, before the receiver's filters.
 
     The text distinguishes a real recovery from a subject that was removed, drained or forgotten, or only became less
@@ -192,11 +196,18 @@ def describe_resolution(problem: Problem, groups: Mapping[Topic, Sequence[Condit
         if absence := _absence_with_service(problem.name, groups):
             return f"Service {problem.name} has no instance. {absence.summary}"
         return f"Service {problem.name} is no longer registered, and no longer expected."
-    states = failing_states(store, problem.name)
+    standby_keys = {
+        service_key(standby.node, standby.service_id)
+        for standby in standbys
+        if standby.service.lower() == problem.name.lower()
+    }
+    states = failing_states(store, problem.name, ignored_keys=standby_keys)
+    total -= len(standby_keys)
+    aside = ", not counting standbys" if standby_keys else ""
     unavailable_count = sum(state != WARNING for state in states)
     if unavailable_count:
         return (
-            f"Service {problem.name} has {total - unavailable_count} of {total} instances in use; "
+            f"Service {problem.name} has {total - unavailable_count} of {total} instances in use{aside}; "
             "the rest are drained or down."
         )
-    return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass."
+    return f"Service {problem.name} has recovered: {total - len(states)} of {total} instances pass{aside}."

@@ -9,6 +9,7 @@ from itertools import chain
 from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.check_history import is_unchecked
 from pyconsul_agent.ops.monitoring.problems.expected import SERVERS_SERVICE, ExpectationTracker
+from pyconsul_agent.ops.monitoring.problems.roles import RoleRules
 from pyconsul_agent.record import replace
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
@@ -47,7 +48,8 @@ class CatalogRules:
             if not check.service_id:
                 self._node_checks[check.node].append(check)
         self.instances: Sequence[FailingInstance] = ()
-        """The failing instances, once `failures` has run."""
+        """The failing instances, once `failures` has run. A standby fails only by its node's checks."""
+        self.roles = RoleRules(store, expectations.checks)
         self._unusable_services: set[str] = set()
         self._ephemeral_machines = {name for name, machine in self._enrolled_machines.items() if machine.retire_after_s}
         self.excused_machines = {
@@ -62,11 +64,13 @@ class CatalogRules:
         self.instances = yield from failing_instances(self._store)
         yield from pause_if_large(self.instances)
         self._unusable_services = _wholly_in(instance for instance in self.instances if instance.state != WARNING)
+        self.instances = yield from self.roles.evaluate(self.instances)
         conditions = yield from list_in_slices(chain(self._failing_nodes(), self._absent_machines()))
         lost_with_machines = {condition.name.lower() for condition in conditions if condition.is_down}
         for name, service in self._missing_services.items():
             if name not in lost_with_machines:
                 conditions += self._missing_service(service)
+        conditions += [failure for failure in self.roles.failures if failure.name.lower() not in lost_with_machines]
         failures = yield from self._failures_by_service(lost_with_machines)
         conditions += yield from list_in_slices(chain.from_iterable(map(self._failing_service, failures.values())))
         yield from pause_if_large(conditions)
@@ -75,7 +79,7 @@ class CatalogRules:
         return list({condition.key: condition for condition in conditions}.values())
 
     def maintenance(self) -> Iterator[Condition]:
-        """Yield the machines that are away in maintenance, and the other services that are completely drained."""
+        """Yield the machines that are away in maintenance, and the other services and roles that are drained."""
         away = {machine.name: machine.services for machine in self._absent_by_name.values() if machine.was_drained}
         for node, checks in self._node_checks.items():
             if combined_state(checks) == MAINTENANCE and _has_gossip_failure(checks):
@@ -89,6 +93,7 @@ class CatalogRules:
             if name.lower() in drained_services:
                 condition = _service_condition("service-drained", name, "has all its instances in maintenance")
                 yield replace(condition, has_checks=True)
+        yield from (role for role in self.roles.maintenance if role.name.lower() not in drained_services)
 
     def _node_condition(self, kind: str, node: str, state: str, services: tuple[str, ...]) -> Condition:
         is_enrolled = node.lower() in self._enrolled_machines

@@ -47,12 +47,14 @@ from pyconsul_agent.structs.notifications import (
     NODE,
     SERVICE,
     DismissRequest,
+    NotificationStatus,
     NotificationTest,
     NotificationTestRequest,
     Problem,
     ProblemList,
+    Standby,
 )
-from pyconsul_agent.structs.requests import NodeSpecificRequest
+from pyconsul_agent.structs.requests import DCSpecificRequest, NodeSpecificRequest
 from pyconsul_agent.structs.slices import Steps, each_in_slices, pause_if_large
 from pyconsul_agent.wire.go.gotypes import quote
 
@@ -70,6 +72,7 @@ class Evaluation(Record):
     failing_instances: Sequence[FailingInstance]
     excused_machines: Set[str]
     """The lowercase names of the machines that may be away."""
+    standbys: Sequence[Standby]
 
 
 class ProblemMonitor(RPCService):
@@ -106,6 +109,8 @@ class ProblemMonitor(RPCService):
         self._down_reads_left: dict[str, int] = {}
         self.send_test: Callable[[], Awaitable[NotificationTest]] | None = None
         """Set once notifications are configured."""
+        self.read_status: Callable[[], NotificationStatus] = NotificationStatus
+        """Replaced once notifications are configured."""
         core.store.on_commit = self._on_commit
 
     async def run(self) -> None:
@@ -223,7 +228,7 @@ class ProblemMonitor(RPCService):
 
             conditions += gateway_conditions(self.store.tables, self._deadline.has_passed_wall)
         groups = yield from by_topic_in_slices(conditions)
-        return Evaluation(conditions, groups, rules.instances, rules.excused_machines)
+        return Evaluation(conditions, groups, rules.instances, rules.excused_machines, rules.roles.standbys)
 
     async def gauges(self) -> list[tuple[str, float, Mapping[str, str]]]:
         """Return the number of problems, and the services that are down. Call it once per metrics interval."""
@@ -263,7 +268,8 @@ class ProblemMonitor(RPCService):
         problems = []
         maintenance = []
         hidden_count = 0
-        groups = (await self.evaluate()).groups.values()
+        evaluation = await self.evaluate()
+        groups = evaluation.groups.values()
         readable_part = partial(_readable_part, authorizer=authorizer, is_member=is_member)
         for group, problem in zip(groups, await run_paced(each_in_slices(groups, readable_part, len)), strict=True):
             if problem is None:
@@ -274,7 +280,14 @@ class ProblemMonitor(RPCService):
                 problems.append(describe_problem(problem))
         problems.sort(key=lambda problem: problem.severity != CRITICAL)
         problems += self._staleness_problems()
-        return ProblemList(problems=tuple(problems), hidden=hidden_count, maintenance=tuple(maintenance))
+        standbys = tuple(
+            standby
+            for standby in evaluation.standbys
+            if authorizer.node_read(standby.node) and authorizer.service_read(standby.service)
+        )
+        return ProblemList(
+            problems=tuple(problems), hidden=hidden_count, maintenance=tuple(maintenance), standbys=standbys
+        )
 
     def _staleness_problems(self) -> Iterator[Problem]:
         """Yield a problem if the catalog may be outdated, so that an empty list is evidence of health."""
@@ -317,6 +330,11 @@ class ProblemMonitor(RPCService):
         """Send a test message to every receiver, whatever its filters."""
         reply = await self.send_test() if self.send_test else NotificationTest()
         return replace(reply, sender=self._name)
+
+    @rpc_handler(methods.NOTIFICATION_STATUS)
+    async def notification_status(self, request: DCSpecificRequest) -> NotificationStatus:
+        """Return whether the leader has receivers and a heartbeat, and how its last request to each has ended."""
+        return self.read_status()
 
     def _on_commit(self, index: int, replaced_rows: Sequence[ReplacedRow]) -> None:
         tables = self.store.tables

@@ -1,0 +1,184 @@
+"""A database that is registered once for each role is quiet while healthy, and reports a lost primary."""
+
+import asyncio
+
+import pytest
+
+from tests.sim.alerts_support import on_one_server
+from tests.support.acl_cluster import API
+
+pytestmark = pytest.mark.heavy
+
+ROLES = ("primary", "replica")
+NO_PRIMARY = "Service db has no healthy instance with the role primary."
+NO_ROLE = "Service db has a process that holds none of its roles."
+QUIET_S = 70
+
+
+class Database:
+    """Three machines in the catalog. `a` starts as the primary."""
+
+    def __init__(self, office, name_of=lambda role: "db"):
+        self.office = office
+        self.name_of = name_of
+
+    async def start(self):
+        for node, role in (("a", "primary"), ("b", "replica"), ("c", "replica")):
+            await self.become(node, role)
+        return self
+
+    async def write(self, node, **parts):
+        await self.office.ok(self.office.n1, "PUT /v1/catalog/register", {"Node": node, "Address": "10.1.0.1", **parts})
+
+    async def register(self, node, role, status, **fields):
+        service = {"ID": role, "Service": self.name_of(role), "Port": 5432, "Meta": {"pyconsul-role": role}} | fields
+        await self.write(
+            node, Service=service, Check={"Name": service["ID"], "ServiceID": service["ID"], "Status": status}
+        )
+
+    async def become(self, node, current):
+        """Report both checks of a machine. `current` is None if its database is down."""
+        for role in sorted(ROLES, key=lambda role: role != current):
+            await self.register(node, role, "passing" if role == current else "critical")
+
+    async def set_node_check(self, node, name, status="critical"):
+        await self.write(node, Check={"Name": name, "Status": status})
+
+    async def listed(self):
+        return await self.office.ok(self.office.n1, "GET /v1/status/problems")
+
+    async def problems(self):
+        return await self.office.problems(self.office.n1)
+
+    async def standbys(self):
+        return sorted(f"{row['Node']}/{row['ServiceID']}" for row in (await self.listed()).get("Standbys", ()))
+
+
+def with_database(scenario, **options):
+    async def whole(office):
+        await scenario(await Database(office, **options).start(), office)
+
+    on_one_server(whole, {"severity": "critical"})
+
+
+def test_switchover_is_quiet_and_lost_primary_is_one_incident():
+    async def scenario(db, office):
+        assert await db.problems() == []
+        assert await db.standbys() == ["a/replica", "b/primary", "c/primary"]
+        assert len(await office.ok(office.n1, "GET /v1/health/service/db?passing")) == 3
+        await db.become("a", "replica")
+        assert await db.problems() == [("critical", NO_PRIMARY)]
+        await asyncio.sleep(20)
+        await db.become("b", "primary")
+        await asyncio.sleep(QUIET_S)
+        assert office.messages == []
+
+        await db.become("b", None)
+        await asyncio.sleep(QUIET_S)
+        assert [message["Summary"] for message in office.messages] == [NO_PRIMARY]
+        await db.become("b", "primary")
+        await office.until_sent(2)
+        assert (
+            office.messages[1]["Summary"] == "Service db has recovered: 3 of 3 instances pass, not counting standbys."
+        )
+
+    with_database(scenario)
+
+
+def test_dead_standby_and_lost_primary_are_sent_during_an_open_incident():
+    async def scenario(db, office):
+        await db.register("d", "", "critical", ID="plain")
+        await office.until_sent(1)
+        assert office.messages[0]["Summary"] == "Service db is failing on 1 of 7 instances."
+        await db.become("c", None)
+        await office.until_sent(2)
+        assert office.messages[1]["Summary"] == NO_ROLE
+        assert (
+            office.messages[1]["Details"][0] == "The process on c fails the checks of all its roles: primary, replica."
+        )
+        assert await db.standbys() == ["a/replica", "b/primary"]
+        await db.become("a", "replica")
+        await office.until_sent(3)
+        assert office.messages[2]["Summary"] == NO_PRIMARY
+        assert len({message["Incident"] for message in office.messages}) == 1
+
+    with_database(scenario)
+
+
+def test_process_is_a_node_an_address_and_a_port_under_any_name():
+    async def scenario(db, office):
+        await db.become("c", None)
+        assert sorted(summary for _, summary in await db.problems()) == [
+            NO_ROLE.replace("db", "db-primary"),
+            NO_ROLE.replace("db", "db-replica"),
+        ]
+        await db.register("c", "primary", "critical", Address="10.1.0.1")  # its node's address
+        assert len(await db.problems()) == 2
+        for other_process in ({"Port": 5433}, {"Address": "10.1.0.2"}):
+            await db.register("c", "primary", "critical", **other_process)
+            assert await db.problems() == []
+
+    with_database(scenario, name_of=lambda role: f"db-{role}")
+
+
+def test_instance_with_a_warning_holds_its_role():
+    async def scenario(db, office):
+        await db.register("a", "primary", "warning")
+        assert await db.problems() == [("warning", "Service db is failing on 1 of 6 instances.")]
+
+    with_database(scenario)
+
+
+def test_failing_node_checks_are_the_machines_problem():
+    async def scenario(db, office):
+        for status in ("warning", "critical"):
+            await db.set_node_check("c", "disk", status)
+            assert await db.problems() == [(status, "Node c has failing checks.")]
+        await db.set_node_check("a", "serfHealth")
+        assert {"Node a has failed.", NO_PRIMARY} < {summary for _, summary in await db.problems()}
+
+    with_database(scenario)
+
+
+def test_drained_standby_may_stop_and_does_not_hide_a_lost_primary():
+    async def scenario(db, office):
+        await db.write(
+            "c", Check={"Name": "_service_maintenance:replica", "ServiceID": "replica", "Status": "critical"}
+        )
+        await db.become("c", None)
+        await db.set_node_check("b", "_node_maintenance")
+        await db.register("d", "replica", "passing")
+        await asyncio.sleep(5)
+        assert await db.problems() == []
+        await db.become("a", "replica")
+        assert await db.problems() == [("critical", NO_PRIMARY)]
+
+    with_database(scenario)
+
+
+def test_drained_primary_is_listed_and_becomes_a_warning_after_an_hour():
+    async def scenario(db, office):
+        await asyncio.sleep(5)
+        await db.set_node_check("a", "_node_maintenance")
+        await db.become("a", None)
+        listed = await db.listed()
+        summary = "Service db has the holder of its role primary in maintenance."
+        assert (listed["Problems"], [row["Summary"] for row in listed["Maintenance"]]) == ([], [summary])
+        await asyncio.sleep(3610)
+        assert await db.problems() == [("warning", f"{summary} This has lasted for more than an hour.")]
+        assert office.messages == []
+
+    with_database(scenario)
+
+
+def test_token_sees_only_the_standbys_and_nodes_that_it_may_read():
+    async def scenario(db, office):
+        rules = 'agent_prefix "" { policy = "read" } node "b" { policy = "read" } service "db" { policy = "read" }'
+        policy = await office.ok(office.n1, "PUT /v1/acl/policy", {"Name": "b", "Rules": rules})
+        token = await office.ok(office.n1, "PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]})
+        await db.become("c", None)
+        listed = await API(office.site.env.net, office.n1).ok("GET /v1/status/problems", token=token["SecretID"])
+        assert listed["Standbys"] == [{"Node": "b", "ServiceID": "primary", "ServiceName": "db"}]
+        assert [(row["Summary"], row["Details"]) for row in listed["Problems"]] == [(NO_ROLE, [])]
+
+    with_database(scenario)
