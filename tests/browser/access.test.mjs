@@ -89,6 +89,10 @@ guarded(
       await visit(page, path, secured);
       await page.getByText("Hidden items are not counted.").waitFor();
     }
+    await page.keyboard.press("Control+k");
+    await page.keyboard.type("8300");
+    await page.getByText("Nothing matches “8300”.").waitFor();
+    await page.keyboard.press("Escape");
     await visit(page, "nodes/unseen/health-checks", secured);
     await page.getByText("It may also be hidden by access control.").waitFor();
     await visit(page, "services/unseen/timeline", secured);

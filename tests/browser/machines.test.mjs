@@ -111,3 +111,12 @@ browse("a double click makes one join token, and Back asks before it is lost", a
   await page.waitForURL(/machines$/);
   assert.ok(await command.isVisible());
 });
+
+browse("an enrolled server's overview shows the age of its newest backup", async (page) => {
+  const Gauges = [{ Name: "consul.backup.age_seconds", Value: 600 }];
+  await page.route("**/v1/agent/metrics*", (route) => route.fulfill({ json: { Gauges } }));
+  await page.goto(pyconsul("ui"));
+  const section = page.getByRole("region", { name: "Backups and alerts" });
+  await section.getByText("10 min old, on this server").waitFor();
+  await section.getByText("Not set up").first().waitFor();
+});

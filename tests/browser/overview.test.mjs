@@ -296,3 +296,86 @@ browse("no page prints the password of a URL", async (page) => {
   }
   await deregister("guarded");
 });
+
+const NOMAD_ID = "_nomad-task-f3d4e711-5804-f922-8386-8a29678a5aa3-refunds-refunds-http";
+
+browse("the overview shows why a Nomad instance fails, and shortens its ID", async (page) => {
+  const Output = `${"the database is not reachable, ".repeat(3)}connection refused`;
+  const Check = { Name: "http", ServiceID: NOMAD_ID, Status: "critical", Output };
+  await register("nomad", { Service: { ID: NOMAD_ID, Service: "refunds" }, Check });
+  await open(page, "overview");
+  const line = lineOf(page, /^refunds/).locator(".output");
+  assert.equal(await line.textContent(), `f3d4e711 refunds-refunds-http on nomad  ${Output}`);
+  assert.ok(await line.evaluate((it) => it.scrollWidth <= it.clientWidth && it.scrollHeight <= it.clientHeight + 1));
+  await page
+    .locator(".changes a", { hasText: /^refunds f3d4e711$/ })
+    .first()
+    .waitFor();
+  await register("nomad", { Check: { ...Check, Status: "passing" } });
+  await deregister("nomad");
+});
+
+browse("a standby needs no attention, and a role without a holder does", async (page) => {
+  const report = (node, Status) =>
+    register(node, {
+      Service: { Service: "orders-db", Meta: { "pyconsul-role": "primary" } },
+      Check: { Name: "role", ServiceID: "orders-db", Status },
+    });
+  await report("db-a", "passing");
+  await report("db-b", "critical");
+  await open(page, "services/orders-db/instances");
+  await page.getByText("1 healthy, 1 on standby").waitFor();
+  await page.locator(".instance", { hasText: /db-b.*standby/ }).waitFor();
+  await open(page, "overview");
+  await page.getByText("1 more on standby").waitFor();
+  assert.equal(await lineOf(page, /^orders-db/).count(), 0);
+  await report("db-a", "critical");
+  await lineOf(page, "Service orders-db has no healthy instance with the role primary.").waitFor();
+  await report("db-a", "passing");
+  for (const node of ["db-b", "db-a"]) await deregister(node);
+});
+
+const delivery = (Outcome) => ({ Outcome, AgeSeconds: 120 });
+for (const [name, answer, alerts, heartbeat] of [
+  ["not set up", { json: { Receivers: [], Heartbeat: null } }, "Not set up", "Not set up"],
+  [
+    "delivered",
+    { json: { Receivers: [delivery("delivered")], Heartbeat: delivery("delivered") } },
+    "1 receiver, last delivered 2 min ago",
+    "Delivered 2 min ago",
+  ],
+  [
+    "failing",
+    { json: { Receivers: [delivery("delivered"), delivery("failed")], Heartbeat: delivery("paused") } },
+    "The last message to 1 of 2 receivers failed",
+    "Withheld, so that its monitor raises the alarm",
+  ],
+  [
+    "untried",
+    { json: { Receivers: [delivery("delivered"), delivery("")], Heartbeat: delivery("") } },
+    "2 receivers. Delivery is not known: this leader has sent nothing to 1 of them yet",
+    "Set up. Delivery is not known: this leader has sent none yet",
+  ],
+  ["hidden", { status: 403, body: "Permission denied" }, ...Array(2).fill("Not known: it needs operator:read")],
+])
+  browse(`a server's overview says that alerts and the heartbeat are ${name}`, async (page) => {
+    await calm(page, { "ui/notifications": answer });
+    const section = page.getByRole("region", { name: "Backups and alerts" });
+    await section.getByText(alerts).first().waitFor();
+    const backup = "Not known: only enrolled servers save their own";
+    assert.deepEqual(await section.locator("dd").allTextContents(), [backup, alerts, heartbeat]);
+  });
+
+browse("Ctrl K finds an instance by its address, port or tag", async (page) => {
+  const Service = { ID: "quotes-1", Service: "quotes", Address: "10.9.8.7", Port: 29466, Tags: ["turquoise"] };
+  await register("quoter", { Service });
+  for (const search of ["10.9.8.7", "29466", "turquoise", "quotes 10.9.8.7:29466"]) {
+    await open(page, "overview");
+    await page.locator(".fleet a").first().waitFor();
+    await page.keyboard.press("Control+k");
+    await page.keyboard.type(search);
+    await page.getByRole("option", { name: "quotes at 10.9.8.7:29466" }).click();
+    await page.waitForURL("**/services/quotes/instances/quoter/quotes-1/health-checks");
+  }
+  await deregister("quoter");
+});

@@ -6,7 +6,7 @@
 import { route } from "../core/route.js";
 import { byHealth, byUrgency } from "./catalog.js";
 import { instanceHealth, isMaintenance, needsAttention, tally, WORST_FIRST, worst, worstOf } from "./health.js";
-import { healthOfProblem, knownProblems, servicesBeyondChecks, startingServices } from "./problems.js";
+import { healthOfProblem, knownVerdicts, servicesBeyondChecks, startingServices } from "./problems.js";
 
 /**
  * @typedef {import("./types.js").Check} Check
@@ -24,10 +24,11 @@ import { healthOfProblem, knownProblems, servicesBeyondChecks, startingServices 
 export const SUMMARY = "/v1/internal/ui/health-summary";
 
 export class Fleet {
-  /** @param {HealthSummary} summary @param {Problem[]} problems */
-  constructor(summary, problems) {
+  /** @param {HealthSummary} summary @param {Problem[]} problems @param {import("./types.js").Standby[]} [standbys] */
+  constructor(summary, problems, standbys = []) {
     const { Services, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault } = summary;
     this.problems = problems;
+    this.standbys = new Set(standbys.map(({ Node, ServiceID }) => `${Node}\n${ServiceID}`));
     this.starting = startingServices(problems, summary);
     const Failing = summary.Failing.map((row) => ({ ...row, Checks: this.marked(row.Checks) }));
     this.allowsByDefault = AllowsByDefault;
@@ -51,13 +52,14 @@ export class Fleet {
     ).length;
   }
 
-  /** Marks the checks of instances that are still starting. @param {Check[]} checks @returns {Check[]} */
+  /** Marks the checks of standbys, and of instances that are still starting. @param {Check[]} checks @returns {Check[]} */
   marked(checks) {
-    return checks.map((check) =>
-      check.Status === "critical" && this.starting.has(check.ServiceName) && !isMaintenance(check)
-        ? { ...check, isStarting: true }
-        : check,
-    );
+    return checks.map((check) => {
+      if (check.Status === "passing" || isMaintenance(check)) return check;
+      if (this.standbys.has(`${check.Node}\n${check.ServiceID}`)) return { ...check, isStandby: true };
+      if (check.Status === "critical" && this.starting.has(check.ServiceName)) return { ...check, isStarting: true };
+      return check;
+    });
   }
 
   /**
@@ -131,9 +133,9 @@ const UNKNOWN = new Fleet(
  */
 export function fleetOf({ data }) {
   if (!data) return UNKNOWN;
-  const problems = knownProblems();
+  const { Problems: problems, Standbys } = knownVerdicts();
   const last = made.get(data);
-  const fleet = last?.problems === problems ? last : new Fleet(data, problems);
+  const fleet = last?.problems === problems ? last : new Fleet(data, problems, Standbys);
   made.set(data, fleet);
   return fleet;
 }
@@ -166,13 +168,17 @@ function emptyService(name) {
 function serviceOf({ Name, Kind = "", SidecarOf = "", Tags = [], Upstreams = [], Nodes, Instances }, rows, nodeChecks) {
   const failing = rows
     .map(({ Node, ID, Checks }) => {
-      const checks = [...Checks, ...(nodeChecks.get(Node) ?? [])].sort(byUrgency);
-      return { node: Node, id: ID, own: Checks, checks, health: instanceHealth(checks) };
+      const own = Checks.filter((check) => !check.isStandby);
+      const checks = [...own, ...(nodeChecks.get(Node) ?? [])].sort(byUrgency);
+      return { node: Node, id: ID, own, checks, health: instanceHealth(checks) };
     })
     .filter((instance) => instance.checks.length)
     .sort((one, other) => WORST_FIRST.indexOf(one.health) - WORST_FIRST.indexOf(other.health));
   const counted = tally(failing.map((instance) => instance.health));
-  counted.passing += Instances - failing.length;
+  counted.standby = rows.filter(
+    ({ Node, Checks }) => !nodeChecks.has(Node) && instanceHealth(Checks) === "standby",
+  ).length;
+  counted.passing += Instances - failing.length - counted.standby;
   const isDown = counted.critical > 0 && counted.passing + counted.warning === 0;
   return {
     name: Name,

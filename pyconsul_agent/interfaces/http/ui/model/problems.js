@@ -5,12 +5,15 @@ import { memo } from "../core/page.js";
 import { isHome, SELF } from "./self.js";
 
 /** @typedef {import("./types.js").Problem} Problem */
+/** @typedef {{ Problems: Problem[], Standbys: import("./types.js").Standby[] }} Verdicts */
 
 export const PROBLEMS = "/v1/status/problems";
 
 const listedSource = () => live(PROBLEMS, { every: 5000 });
 const agentSource = () => live(SELF, { every: 600_000 });
-const encoded = memo((/** @type {Problem[] | undefined} */ problems) => JSON.stringify(problems ?? []));
+const encoded = memo((/** @type {Partial<Verdicts> | undefined} */ list) =>
+  JSON.stringify({ Problems: list?.Problems ?? [], Standbys: list?.Standbys ?? [] }),
+);
 const decoded = memo((/** @type {string} */ text) => JSON.parse(text));
 
 /**
@@ -27,12 +30,17 @@ export function watchProblems(page, onChange) {
   for (const source of [listedSource(), agentSource()]) page.onStop(source.listen(compare));
 }
 
-/** The problems of the datacenter that is shown. The array stays the same until they change. @returns {Problem[]} */
+/** The problems of the datacenter that is shown. The array stays the same until they or the standbys change. */
 export function knownProblems() {
+  return knownVerdicts().Problems;
+}
+
+/** The problems and the standbys. The object stays the same until they change. @returns {Verdicts} */
+export function knownVerdicts() {
   const [listed, agent] = [listedSource(), agentSource()];
   // The servers list only the problems of the serving agent's datacenter.
   const isOwn = !agent.isLoading && isHome(agent.data) && !listed.error;
-  return decoded(encoded(isOwn ? listed.data?.Problems : undefined));
+  return decoded(encoded(isOwn ? listed.data : undefined));
 }
 
 /** The services with a problem that no failing check shows, by name. @param {Problem[]} problems */

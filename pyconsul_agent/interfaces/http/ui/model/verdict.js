@@ -42,7 +42,9 @@ export function summary(seen) {
   const healthy = services.reduce((sum, service) => sum + service.tally.passing, 0);
   const nodes = new Set(services.flatMap((service) => service.nodes)).size;
   const noun = seen.causes.some((cause) => cause.kind === "gone") ? "remaining instance" : "instance";
-  const counted = `${number(healthy)} of ${count(instances, noun)} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}`;
+  const standbys = services.reduce((sum, service) => sum + service.tally.standby, 0);
+  const aside = standbys ? `; ${number(standbys)} more on standby` : "";
+  const counted = `${number(healthy)} of ${count(instances, noun)} healthy, in ${count(services.length, "service")} on ${count(nodes, "node")}${aside}`;
   if (seen.isOld) return `At the last response: ${counted}`;
   const others = beyondChecks(seen.causes);
   return others && others !== headline(seen) ? `${counted}. ${others}.` : counted;

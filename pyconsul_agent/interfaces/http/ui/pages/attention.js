@@ -6,7 +6,7 @@ import { h } from "../core/view.js";
 import { inWords, total } from "../model/health.js";
 import { hrefOf } from "../model/intentions.js";
 import { FLAPPING } from "../model/journal.js";
-import { count, duration, number } from "../model/words.js";
+import { count, duration, number, shortCheckID, shortID } from "../model/words.js";
 import { rulingView } from "../parts/change.js";
 import { checkLine, healthWord } from "../parts/check.js";
 import { DENIED } from "../parts/mesh.js";
@@ -101,7 +101,12 @@ function goneView({ name, health, callers, removal, problem }) {
       h("span", { class: `word ${health}` }, removal || problem?.Missing.length ? "gone" : "no instances"),
       sinceView(removal && { at: removal.at, isExact: true, isFlapping: false }),
     ),
-    removal && h("p", { class: "related" }, `Its last instance, ${removal.ServiceID} on ${removal.Node}, was removed.`),
+    removal &&
+      h(
+        "p",
+        { class: "related" },
+        `Its last instance, ${shortID(removal.ServiceID ?? "")} on ${removal.Node}, was removed.`,
+      ),
     problem && h("p", { class: "related" }, withCode(problem.Summary)),
     namesView("Upstream of ", callers),
     problem && dismissView(name, problem),
@@ -160,7 +165,7 @@ function flappingView({ name, changes }) {
     h(
       "p",
       { class: "related" },
-      `${CheckID} on ${Node}: ${count(lately.length, "change")} within ${duration(FLAPPING.withinMs / 1000)}`,
+      `${shortCheckID(CheckID ?? "")} on ${Node}: ${count(lately.length, "change")} within ${duration(FLAPPING.withinMs / 1000)}`,
     ),
   ];
 }

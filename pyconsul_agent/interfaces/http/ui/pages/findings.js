@@ -3,7 +3,7 @@
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { inWords, needsAttention } from "../model/health.js";
-import { count } from "../model/words.js";
+import { count, shortID } from "../model/words.js";
 import { rulingView } from "../parts/change.js";
 import { checkLine, healthWord, instanceWord } from "../parts/check.js";
 import { DENIED, neighborName } from "../parts/mesh.js";
@@ -70,7 +70,13 @@ function instanceLine(instance, journal) {
     h(
       "div",
       null,
-      h("span", null, h("b", null, id), " on ", h("a", { href: to("nodes", node, "health-checks") }, node)),
+      h(
+        "span",
+        null,
+        h("b", { title: id }, shortID(id)),
+        " on ",
+        h("a", { href: to("nodes", node, "health-checks") }, node),
+      ),
       instanceWord(checks),
       sinceView(journal.sinceFirst(worst)),
     ),

@@ -4,7 +4,7 @@ import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth } from "../model/catalog.js";
 import { inWords, needsAttention, tally } from "../model/health.js";
-import { count } from "../model/words.js";
+import { count, shortID } from "../model/words.js";
 import { healthColumns } from "../parts/health-columns.js";
 
 /** @typedef {import("../model/fleet.js").ServiceHealth} ServiceHealth */
@@ -25,13 +25,20 @@ export function fleetMap(all) {
     "figure",
     { class: "fleet", key: "fleet", "aria-hidden": "true" },
     h("div", null, sorted.slice(0, SERVICES_MAX).map(tile)),
-    h("figcaption", null, legend(), rest.length > 0 && h("span", null, `${count(rest.length, more)} not drawn`)),
+    h(
+      "figcaption",
+      null,
+      legend(all.some((service) => service.tally.standby > 0)),
+      rest.length > 0 && h("span", null, `${count(rest.length, more)} not drawn`),
+    ),
   );
 }
 
 /** @param {ServiceHealth} service */
 function tile({ name, health, isTroubled, tally: counted, failing }) {
-  const instances = failing.slice(0, 8).map((instance) => `${instance.id} on ${instance.node}: ${instance.health}`);
+  const instances = failing
+    .slice(0, 8)
+    .map((instance) => `${shortID(instance.id)} on ${instance.node}: ${instance.health}`);
   return h(
     "a",
     {
@@ -47,7 +54,8 @@ function tile({ name, health, isTroubled, tally: counted, failing }) {
   );
 }
 
-function legend() {
+/** @param {boolean} hasStandbys */
+function legend(hasStandbys) {
   return [
     "Each column is an instance: ",
     ...[
@@ -55,6 +63,7 @@ function legend() {
       ["warning", "warning"],
       ["maintenance", "in maintenance"],
       ["passing", "healthy"],
+      ...(hasStandbys ? [["standby", "standby"]] : []),
     ].map(([health, word]) =>
       h(
         "span",

@@ -21,6 +21,7 @@ import { attentionView } from "./attention.js";
 import { certificateView, diagnosisView, membersView, serversView } from "./cluster.js";
 import { fleetMap } from "./fleet-map.js";
 import { watchLastHour } from "./last-hour.js";
+import { NOTIFICATIONS, safeguardsView } from "./safeguards.js";
 
 /** @typedef {import("../model/verdict.js").Seen} Seen */
 
@@ -89,7 +90,7 @@ export function overviewPage(page) {
                 seen.causes.length ? attentionView(seen.causes, fleet, journal, list, merged.advice) : calmView(seen),
                 [unreachable.unknown, past].map(gapView),
               ),
-          side({ fleet, isOwn, isBlind, diagnosed }),
+          side({ fleet, isOwn, isBlind, diagnosed, isServer: Boolean(agent.data?.Config.Server) }),
         ),
       ]),
     ];
@@ -106,28 +107,31 @@ function calmView({ fleet, findings, isLoading, isOld, hasGaps }) {
   if (isOld) return h("p", { class: "calm" }, "No check failed at the last response.");
   if (isLoading) return null;
   if (!fleet.seesAll) return h("p", { class: "calm" }, "Nothing visible to you.");
+  if (fleet.standbys.size) return h("p", { class: "calm" }, "Only the checks of standbys fail.");
   return h("p", { class: "calm" }, findings.length || hasGaps ? "No failing checks." : "Nothing. Every check passes.");
 }
 
 /**
- * The column of servers, plots, changes and members.
+ * The column of servers, backups and alerts, plots, changes and members.
  * @param {import("../core/page.js").Page} page
  * @param {import("../core/live.js").Live} leader
  * @param {Journal} journal
- * @returns {(shown: { fleet: import("../model/fleet.js").Fleet, isOwn: boolean, isBlind: boolean,
+ * @returns {(shown: { fleet: import("../model/fleet.js").Fleet, isOwn: boolean, isBlind: boolean, isServer: boolean,
  *   diagnosed?: import("../model/types.js").Diagnosis }) => import("../core/view.js").Child}
  */
 function watchSide(page, leader, journal) {
   const servers = page.watch("/v1/operator/autopilot/health", OFTEN);
   const peers = page.watch("/v1/status/peers", OFTEN);
   const members = page.watch(MEMBERS, OFTEN);
-  const metrics = page.watch("/v1/agent/metrics", { every: 60_000 });
+  const metrics = page.watch("/v1/agent/metrics", { every: 30_000 });
+  const notifications = page.watch(NOTIFICATIONS, { every: 10_000 });
   const lastHour = watchLastHour(page);
-  return ({ fleet, isOwn, isBlind, diagnosed }) =>
+  return ({ fleet, isOwn, isBlind, isServer, diagnosed }) =>
     h(
       "div",
       { class: "cluster" },
       serversView(servers, { leader: leader.data, peers: peers.data, diagnosis: diagnosed }),
+      isOwn && isServer && safeguardsView(metrics, notifications),
       lastHour(isOwn),
       !isBlind && changesView(journal, fleet.seesAll),
       isOwn && membersView(members, fleet.seesAllNodes),

@@ -191,7 +191,9 @@ function instanceList(page, agent, journal, runs) {
         found.slice(0, state.shown).map((instance) => {
           const key = `${instance.Node.Node} ${instance.Service.ID}`;
           return instanceView(instance, {
-            isOpen: opened.get(key) ?? (instanceHealth(instance.Checks) !== "passing" || all.length === 1),
+            isOpen:
+              opened.get(key) ??
+              (!["passing", "standby"].includes(instanceHealth(instance.Checks)) || all.length === 1),
             onToggle: (isOpen) => (opened.set(key, isOpen), page.redraw()),
             self: agent.data,
             runs,

@@ -103,7 +103,7 @@ export function servicesPage(page) {
 
 /** @param {ServiceHealth} service */
 function serviceRow(service) {
-  const isGone = total(service.tally) === 0;
+  const isGone = total(service.tally) + service.tally.standby === 0;
   return {
     key: service.name,
     cells: [

@@ -5,7 +5,7 @@ import { h } from "../core/view.js";
 import { actorName, isToken } from "../model/actors.js";
 import { isMaintenance } from "../model/health.js";
 import { healthAfter } from "../model/journal.js";
-import { firstLine, withoutPasswords } from "../model/words.js";
+import { firstLine, shortCheckID, shortID, withoutPasswords } from "../model/words.js";
 import { healthWord } from "./check.js";
 import { timeView } from "./since.js";
 
@@ -64,7 +64,14 @@ export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, Servic
     return [`${Type} `, isThere ? link(to("acls", ACCESS_PAGES[Type], ID || Name), name) : h("b", null, name)];
   }
   return ServiceName
-    ? [link(to("services", ServiceName, "timeline"), ServiceID), ` on ${Node}`]
+    ? [
+        h(
+          "a",
+          { href: to("services", ServiceName, "timeline"), title: ServiceID },
+          shortID(ServiceID ?? "", ServiceName),
+        ),
+        ` on ${Node}`,
+      ]
     : link(to("nodes", Node, "health-checks"), Node);
 }
 
@@ -82,8 +89,9 @@ export function whatHappened(row) {
   if (Kind !== "check") return actionWord(row);
   const after = healthAfter(row);
   if (!after && isMaintenance({ CheckID })) return "back from maintenance";
-  if (!after) return PreviousStatus === "passing" ? `check ${CheckID} removed` : "a failing check was removed";
-  if (Status === PreviousStatus) return `check ${CheckID} changed`;
+  if (!after)
+    return PreviousStatus === "passing" ? `check ${shortCheckID(CheckID)} removed` : "a failing check was removed";
+  if (Status === PreviousStatus) return `check ${shortCheckID(CheckID)} changed`;
   return [PreviousStatus && `${PreviousStatus} → `, healthWord(after)];
 }
 

@@ -1,6 +1,6 @@
 /**
  * Instances as columns: one that passes stands, one with a warning is cracked, a critical one is a crossed-out block,
- * one in maintenance is only an outline. The shape says it without the color.
+ * one in maintenance is only an outline, and a standby is half as high. The shape says it without the color.
  */
 
 import { h } from "../core/view.js";
@@ -22,7 +22,7 @@ const COLUMNS_MAX = 18;
 export function healthColumns(tally, { isQuiet = false, size = 1 } = {}) {
   const counts = scaled(tally);
   let x = 0;
-  const paths = { critical: "", cross: "", warning: "", maintenance: "", passing: "" };
+  const paths = { critical: "", cross: "", warning: "", maintenance: "", passing: "", standby: "" };
   for (let column = 0; column < counts.critical; column += 1, x += BLOCK + GAP) {
     paths.critical += `M${x} 0h${BLOCK}v${HEIGHT}h-${BLOCK}z`;
     paths.cross += `M${x + 4} 5l6 6m0-6l-6 6`;
@@ -33,6 +33,8 @@ export function healthColumns(tally, { isQuiet = false, size = 1 } = {}) {
     paths.maintenance += `M${x + 0.5} .5h${THICK - 1}v${HEIGHT - 1}h-${THICK - 1}z`;
   for (let column = 0; column < counts.passing; column += 1, x += THICK + GAP)
     paths.passing += `M${x} 0h${THICK}v${HEIGHT}h-${THICK}z`;
+  for (let column = 0; column < counts.standby; column += 1, x += THICK + GAP)
+    paths.standby += `M${x} ${HEIGHT / 2}h${THICK}v${HEIGHT / 2}h-${THICK}z`;
   const width = Math.max(THICK, x - GAP);
   const label = isQuiet ? { "aria-hidden": "true" } : { role: "img", "aria-label": inWords(tally) };
   return h(
@@ -65,7 +67,7 @@ export function healthLine(tally) {
  * @returns {Tally}
  */
 function scaled(tally) {
-  const all = total(tally);
+  const all = total(tally) + tally.standby;
   if (all <= COLUMNS_MAX) return tally;
   const part = (/** @type {number} */ count) => (count ? Math.max(1, Math.round((count / all) * COLUMNS_MAX)) : 0);
   return {
@@ -73,5 +75,6 @@ function scaled(tally) {
     warning: part(tally.warning),
     maintenance: part(tally.maintenance),
     passing: part(tally.passing),
+    standby: part(tally.standby),
   };
 }

@@ -6,6 +6,7 @@ import { byUrgency } from "../model/catalog.js";
 import { instanceHealth, isMaintenance, tally } from "../model/health.js";
 import { deregister, hasAgent, ownerOf } from "../model/manage.js";
 import { may } from "../model/rights.js";
+import { shortID } from "../model/words.js";
 import { checkView, instanceWord } from "./check.js";
 import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
@@ -20,12 +21,7 @@ import { tagLinks } from "./tags.js";
  * @typedef {import("../model/manage.js").Owner} Owner
  */
 
-/** Shortens Nomad's IDs to start with the allocation's short ID, as `nomad status` shows it. @param {string} id */
-function shortID(id) {
-  return id.replace(/^_nomad-task-([\da-f]{8})-[\da-f-]{27}-/, "$1 ");
-}
-
-/** @param {Instance} instance */
+/** @param {Pick<Instance, "Node" | "Service">} instance */
 export function addressOf({ Node, Service }) {
   const host = Service.Address || Node.Address;
   return `${host.includes(":") ? `[${host}]` : host}${Service.Port ? `:${Service.Port}` : ""}`;

@@ -1,12 +1,14 @@
-/** Ctrl K: type a few letters of any service, node, key or page, and be there. */
+/** Ctrl K: type a few letters of any service, instance, node, key or page, and be there. */
 
 import { ask, Refusal } from "../core/api.js";
 import { go, to, toKey } from "../core/route.js";
 import { settings } from "../core/settings.js";
 import { h } from "../core/view.js";
 import { matcher, NODES, SERVICES } from "../model/catalog.js";
+import { findInstances, mayMeanInstance, NODE_DUMP, searchEntries } from "../model/instance-search.js";
 import { ALL } from "../model/key-tree.js";
 import { openDialog } from "./dialog.js";
+import { addressOf } from "./instance.js";
 
 /** @typedef {{ name: string, kind: string, href: string, text: string }} Target */
 /** @typedef {{ names: string[], texts: string[] }} Keys `texts` are the names as the search compares them */
@@ -49,10 +51,16 @@ export async function openPalette() {
   let targetsRequest;
   /** @type {Promise<void> | undefined} */
   let keysRequest;
+  /** @type {string[]} */
+  let tags = [];
+  /** @type {import("../model/instance-search.js").Entry[] | undefined} */
+  let instances;
+  /** @type {Promise<void> | undefined} */
+  let instancesRequest;
   const chosen = await openDialog((/** @type {(result?: string) => void} */ close, redraw) => {
     const search = state.search.trim();
     targetsRequest ??= everything(pages).then((all) => {
-      targets = all;
+      ({ targets, tags } = all);
       redraw();
     });
     if (search)
@@ -61,7 +69,15 @@ export async function openPalette() {
         redraw();
       });
     const found = find(targets ?? pages, keys, search);
-    const absence = targets && keys ? `Nothing matches “${search}”.` : "Searching …";
+    // A host name looks like any other text, so a search without a result also needs the instances.
+    if (search && (mayMeanInstance(search, tags) || (targets && keys && !found.length)))
+      instancesRequest ??= rows(NODE_DUMP).then((nodes) => {
+        instances = searchEntries(nodes, addressOf);
+        redraw();
+      });
+    const matches = findInstances(instances ?? [], search);
+    found.push(...matches.slice(0, SHOWN_MAX).map(instanceTarget));
+    const absence = targets && keys && instances ? `Nothing matches “${search}”.` : "Searching …";
     const status = found.length ? "" : absence;
     // A deleted key still has a page, and a token may read a key that it may not list.
     if (search.includes("/") && !found.some(({ name }) => name === search))
@@ -72,8 +88,8 @@ export async function openPalette() {
       h("input", {
         type: "text",
         role: "combobox",
-        "aria-label": "A service, a node, a key or a page",
-        placeholder: "A service, a node, a key or a page",
+        "aria-label": "A service, a node, a key, a page, or an address, port or tag",
+        placeholder: "A service, a node, a key, a page, or an address, port or tag",
         "aria-expanded": "true",
         "aria-controls": "targets",
         "aria-activedescendant": found.length ? `target-${state.at}` : null,
@@ -116,7 +132,7 @@ export async function openPalette() {
 }
 
 /**
- * Returns the best matches. Keys come last, so that the chosen line stays in place when they arrive.
+ * Returns the best matches. Keys come after the rest, so that the chosen line stays in place when they arrive.
  * @param {Target[]} targets
  * @param {Keys | undefined} keys
  * @param {string} search
@@ -146,14 +162,22 @@ function keyTarget(key, kind = "key") {
   return target(key, kind, key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
 }
 
-/** @param {Target[]} pages @returns {Promise<Target[]>} */
+/** @param {import("../model/instance-search.js").Entry} entry */
+function instanceTarget({ node, service, address }) {
+  const href = to("services", service.Service, "instances", node, service.ID, "health-checks");
+  return target(`${service.Service} at ${address}`, `instance on ${node}`, href);
+}
+
+/** @param {Target[]} pages @returns {Promise<{ targets: Target[], tags: string[] }>} */
 async function everything(pages) {
   const [services, nodes] = await Promise.all([rows(SERVICES), rows(NODES)]);
-  return [
+  const targets = [
     ...pages,
     ...services.map((service) => target(service.Name, "service", to("services", service.Name, "instances"))),
     ...nodes.map((node) => target(node.Node, "node", to("nodes", node.Node, "health-checks"))),
   ];
+  const tags = new Set(services.flatMap((service) => service.Tags ?? []));
+  return { targets, tags: [...tags].map((tag) => tag.toLowerCase()) };
 }
 
 /** @param {string} path @returns {Promise<any[]>} */

@@ -3,7 +3,7 @@
 import { h } from "../core/view.js";
 import { healthOf } from "../model/health.js";
 import { flappingOf, healthAfter, idOf } from "../model/journal.js";
-import { count, moment } from "../model/words.js";
+import { count, moment, shortID } from "../model/words.js";
 import { actorView, detailsView, momentLink, subjectView, whatHappened } from "./change.js";
 import { choices } from "./page-head.js";
 import { flappingTag, timeView } from "./since.js";
@@ -106,7 +106,7 @@ function lanesOf(rows, checks, fromOf) {
     const Status = own.length ? own[0].PreviousStatus : check?.Status;
     return {
       id,
-      label: ServiceID ? `${ServiceID} on ${Node}` : `Node ${Node}`,
+      label: ServiceID ? `${shortID(ServiceID)} on ${Node}` : `Node ${Node}`,
       detail: check?.Name || CheckID,
       from: fromOf(id, Node),
       first: Status ? healthOf({ CheckID, Status }) : "",
