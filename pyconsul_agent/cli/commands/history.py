@@ -30,6 +30,7 @@ from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.diffs import diff_lines, preview, printable
 from pyconsul_agent.cli.expiries import expiring_keys
 from pyconsul_agent.cli.flags import Flag
+from pyconsul_agent.cli.recovery_token import local_admin_token_file
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConsulError
@@ -119,6 +120,8 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
         context.print_line(columnize(rows))
     elif not context.on("follow"):
         context.err.write(f"No changes since {_time_text(changes.since_time)}, or none that the token can read\n")
+    if not changes:
+        _suggest_admin_token(context)
     context.err.writelines(_omission_notes(changes, options))
     if context.on("follow"):
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
@@ -131,6 +134,13 @@ def show_changes(context: Context, arguments: Sequence[str], consul: BlockingCli
         except KeyboardInterrupt:
             return 0
     return 0
+
+
+def _suggest_admin_token(context: Context) -> None:
+    """Name the token to pass, if none was given on an enrolled server, whose ACLs then hide every change."""
+    api = context.api()
+    if not api.connection.token and (path := local_admin_token_file(api)):
+        context.err.write(f"No token was given. To see all changes, add -token-file {path}\n")
 
 
 def _newest_changes(context: Context, consul: BlockingClient, options: ChangeOptions) -> Changes:

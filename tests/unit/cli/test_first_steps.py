@@ -119,3 +119,20 @@ def test_unknown_command_prints_a_hint_instead_of_all_commands(command, hint):
     _, _, err, _ = run_command(command.split())
     assert len(err.splitlines()) == 3
     assert err.endswith(f"{hint}\n")
+
+
+def test_status_without_a_token_says_what_to_do_on_a_client(tmp_path, monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_DATA_DIRS", (str(tmp_path),))
+    code, _, err, _ = run_command(["status"], lambda *_: (403, "Permission denied"))
+    assert code == 1
+    assert "A client has no admin.token. There, pass a token with node:read and service:read" in err
+
+
+@pytest.mark.parametrize("token", ["", "mine"])
+def test_empty_history_without_a_token_names_the_servers_token_file(token, tmp_path, monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.cli.recovery_token.DEFAULT_DATA_DIRS", (str(tmp_path),))
+    (tmp_path / "admin.token").write_text("admin\n")
+    reply = {"Index": 1, "Changes": [], "More": False, "Since": {"Index": 1, "Time": "2027-01-01T00:00:00Z"}}
+    code, _, err, _ = run_command(["history"], lambda *_: (200, reply), CONSUL_HTTP_TOKEN=token)
+    assert code == 0
+    assert (f"add -token-file {tmp_path}/admin.token" in err) == (not token)
