@@ -303,8 +303,8 @@ def test_a_broken_application_sends_one_alert_and_routine_work_none(small_site):
 
     worker_process = host.run("systemctl show -p MainPID web-worker")
     host.run("cp /srv/web/with_celery.py good.py; echo 'def unfinished(' >> /srv/web/with_celery.py")
-    with pytest.raises(ValueError, match=r"Job for web\.service failed"):
-        page.run("systemctl reload", host)
+    page.run("systemctl reload", host)
+    assert "Reload failed for web.service" in host.log("web")
     assert host.run("systemctl show -p MainPID web-worker") == worker_process
     host.run("cp good.py /srv/web/with_celery.py")
 

@@ -242,7 +242,7 @@ class ExpectationTracker:
                 self._missing_services.add(replace(service, removed_at_s=self._deadline.wall_s()), self._now())
         await self._absent_machines.store(proposer, self._is_machine_loss_resolved)
         await self._missing_services.store(proposer, self._is_service_loss_resolved)
-        count = self._server_count()
+        count = self._expected_server_count()
         if count >= RECOMMENDED_SERVER_COUNT and SERVER_COUNT.get(self._store.tables) != count:
             await SERVER_COUNT.put(proposer, count)
         if self._revived_reader.get() and self._deadline.has_passed(self._restored_at + RESYNC_AFTER_RESTORE_S):
@@ -409,6 +409,13 @@ class ExpectationTracker:
 
     def _server_count(self) -> int:
         return sum(machine.role == "server" for machine in self._enrolled_reader.values())
+
+    def _expected_server_count(self) -> int:
+        """Return the number of enrolled servers, but do not let one that replaces a lost server increase it."""
+        members = (self._member(machine.name) for machine in self._enrolled_reader.values() if machine.role == "server")
+        alive_count = sum(member is not None and member.status is MemberStatus.ALIVE for member in members)
+        stored_count = SERVER_COUNT.get(self._store.tables) or RECOMMENDED_SERVER_COUNT
+        return min(self._server_count(), max(stored_count, alive_count))
 
     def _has_instance_in_use(self, name: str) -> bool:
         checks = self._store.tables.checks

@@ -9,6 +9,7 @@ from pyconsul_agent.errors import StorageError
 from pyconsul_agent.ops.monitoring.notifications.incidents import FILE_NAME
 from pyconsul_agent.ops.monitoring.notifications.last_message import RESOLVE_AFTER_S
 from pyconsul_agent.ops.monitoring.problems.expected import CRASH_LOOP_RUNS, STABLE_RUN_S
+from pyconsul_agent.server.metadata_tables import MACHINES, SERVER_COUNT
 from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
 from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support import acl_cluster
@@ -273,6 +274,20 @@ def test_single_remaining_server_is_reported_until_dismissed():
         assert (severity, "1 of its 3 servers" in summary) == ("warning", True)
         await office.site.ok("PUT /v1/operator/notifications/dismiss?servers")
         assert await office.problems() == []
+
+    in_office(scenario)
+
+
+@pytest.mark.heavy
+def test_server_that_replaces_a_lost_one_does_not_raise_the_expected_number():
+    async def scenario(office):
+        leader = next(node for node in office.servers if node.is_leader)
+        await next(node for node in office.servers if node is not leader).leave()
+        await office.site.join(await office.site.token("server"))
+        await asyncio.sleep(10)
+        tables = leader.delegate.monitoring.store.tables
+        assert sum(machine.role == "server" for machine in MACHINES.values(tables)) == 4
+        assert SERVER_COUNT.get(tables) == 3
 
     in_office(scenario)
 
