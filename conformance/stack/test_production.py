@@ -44,10 +44,17 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
         page.run("services register", client)
         page.run("services deregister", client)
 
+        client.start("db", sys.executable, "-I", "-m", "http.server", "--bind=127.0.0.1", "5432")
+        client.run("groupadd --force pyconsul")  # as the real `install` does
+        page.run("-service-identity db", first)
+        page.write("/etc/pyconsul.d/db.hcl", client)
+        page.run("install -D", client)
+        first.until_status_passes("db")
+
         page.write("/etc/pyconsul.d/notifications.hcl", *servers, fill=receiver_urls(outside.address))
         for server in servers:
             server.run("groupadd --force pyconsul")  # as the real `install` does
-            page.run("systemctl reload", server)
+            page.run("sudo chgrp", server)
         wait_for(lambda: page.run("notify test", first).count("delivered") == 2, "the test message arrives")
 
         first.run("cp /var/lib/pyconsul/backup.key .")

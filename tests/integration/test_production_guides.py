@@ -122,10 +122,22 @@ def try_a_token(page, application_page, site):
     assert page.run("services deregister", site.host) == "Deregistered service: web\n"
 
 
+def register_database(page, site):
+    """Register a stand-in for the database, and remove it again."""
+    host = site.host
+    host.run("systemd-run --unit db python3 -m http.server --bind 127.0.0.1 5432")
+    page.run("-service-identity db", site.first)
+    site.first.copy("db.token", host)
+    page.write("/etc/pyconsul.d/db.hcl", host)
+    page.run("install -D", host)
+    wait_for(lambda: site.read("health/service/db?passing"), "db is listed")
+    host.run("rm /etc/pyconsul.d/db.hcl; systemctl reload pyconsul")
+
+
 def set_up_alerts(page, site):
     page.write("/etc/pyconsul.d/notifications.hcl", *site.servers, fill=receiver_urls(site.outside.address))
     for server in site.servers:
-        page.run("systemctl reload", server)
+        page.run("sudo chgrp", server)
     wait_for(lambda: page.run("notify test", site.first).count("delivered") == 2, "the test message arrives")
 
 
@@ -211,6 +223,7 @@ def test_guides_end_with_an_application_that_survives_a_reboot_and_is_watched(si
         with complete_recipe("production") as production:
             start_cluster(production, site)
             try_a_token(production, page, site)
+            register_database(production, site)
             set_up_alerts(production, site)
             copy_backups(production, site)
             run_drill(production, site)
@@ -289,7 +302,7 @@ def test_a_broken_application_sends_one_alert_and_routine_work_none(small_site):
     start_application(page, site)
     fill = receiver_urls(site.outside.address) | {'"2m"': f'"{SHORT_AFTER_S}s"'}
     production.write("/etc/pyconsul.d/notifications.hcl", site.first, fill=fill)
-    production.run("systemctl reload", site.first)
+    production.run("sudo chgrp", site.first)
 
     host.machine.ok("cat >> /srv/web/with_django.py", BREAKABLE_VIEW)
     host.machine.ok("cat >> /srv/web/with_celery.py", BREAKABLE_WORKER)

@@ -285,7 +285,7 @@ def test_server_that_replaces_a_lost_one_does_not_raise_the_expected_number():
         await next(node for node in office.servers if node is not leader).leave()
         await office.site.join(await office.site.token("server"))
         await asyncio.sleep(10)
-        tables = leader.delegate.monitoring.store.tables
+        tables = leader.server.monitoring.store.tables
         assert sum(machine.role == "server" for machine in MACHINES.values(tables)) == 4
         assert SERVER_COUNT.get(tables) == 3
 

@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
 from pyconsul_agent.ops.monitoring.findings.ledger import TEXT_MAX, FindingTracker
-from pyconsul_agent.ops.monitoring.kinds import HOLD_S, KINDS, UNKNOWN_KIND
+from pyconsul_agent.ops.monitoring.kinds import HOLD_S, KINDS, UNKNOWN_KIND, kind_named
 from pyconsul_agent.runtime.gossip.reports import REPORT_BYTES_MAX, REPORT_TYPE, Reports
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.observations import (
@@ -274,3 +274,9 @@ def test_findings_that_withhold_details_say_where_to_see_them():
 def test_divergence_warns_that_a_restart_can_discard_it():
     (finding,) = make_tracker(server=ServerObservations(divergence=("a server may differ",))).findings
     assert "before you restart" in finding.action
+
+
+def test_advice_for_a_refused_registration_is_to_add_a_token_and_not_to_widen_the_anonymous_one():
+    action = kind_named("registration-refused").action
+    assert action.startswith("If the definition has no token, add a token of its own, with `token_file`")
+    assert "Do not widen the anonymous token" in action
