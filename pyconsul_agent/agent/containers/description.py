@@ -13,7 +13,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from pyconsul_agent import patterns
-from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.base import Duration
@@ -108,13 +107,13 @@ def healthcheck_result(container: Mapping[str, Any]) -> tuple[str, str]:
     """Return a check's status and output for the engine's verdict. The command's own output may contain secrets."""
     state = container.get("State") or {}
     if state.get("Paused"):
-        return CRITICAL, "The container is paused"
+        return "critical", "The container is paused"
     verdict = (state.get("Health") or {}).get("Status")
     if verdict == "healthy":
-        return PASSING, "Docker reports the container as healthy"
+        return "passing", "Docker reports the container as healthy"
     if verdict in ("starting", "unhealthy"):
-        return CRITICAL, f"Docker reports the container as {verdict}"
-    return CRITICAL, "The container has no HEALTHCHECK"
+        return "critical", f"Docker reports the container as {verdict}"
+    return "critical", "The container has no HEALTHCHECK"
 
 
 def container_ports(container: Mapping[str, Any], address_mode: AddressMode, address: str) -> list[Port]:

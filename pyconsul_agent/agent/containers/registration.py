@@ -22,7 +22,6 @@ from pyconsul_agent.agent.containers.description import (
     failing_state,
     healthcheck_result,
 )
-from pyconsul_agent.agent.registry import NotTTL
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout_at
@@ -242,7 +241,7 @@ class ContainerRegistrar:
                 continue  # its registration was refused, so a check with this ID is not the container's
             try:
                 self._registry.update_ttl(f"service:{name}", status, output)
-            except NotTTL:
+            except ValueError:  # no TTL check has this ID
                 self._log.warn("a container's check was removed or replaced, and is registered again", service=name)
                 self._tokens_used[name] = None
 

@@ -144,8 +144,7 @@ WALKS = {
 NEVER_WAIT = {
     "ACL.Authorize", "ACL.GetPolicy", "ACL.PolicyResolve", "ACL.ReplicationStatus", "ACL.RoleResolve",
     "Catalog.ListDatacenters", "Catalog.VirtualIPForService", "ConnectCA.ConfigurationGet", "Intention.Check",
-    "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Notification.Status",
-    "Operator.AutopilotGetConfiguration",
+    "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Operator.AutopilotGetConfiguration",
     "Operator.AutopilotState", "Operator.RaftGetConfiguration", "Operator.ServerHealth", "PreparedQuery.Execute",
     "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers",
     "Txn.Read", "Health.ExternalChecks",
