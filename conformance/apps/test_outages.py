@@ -79,7 +79,7 @@ def test_web_servers_survive_outages_without_failed_requests(site):
         variables = site.over_https() | OUTLASTS_A_WORKER if server.name.endswith("https") else {}
         words = server.command.format(host=site.agent.ip, port=port).split()
         processes[server] = site.run(
-            server.name, server.example, *words, HOST=site.agent.ip, PORT=str(port), **variables
+            server.name, server.example, *words, HOST=site.agent.ip, ADDRESS=site.agent.ip, PORT=str(port), **variables
         )
     wait_for(are_passing, "the registrations")
     # uvicorn starts to listen only after the application's startup, which includes the registration.

@@ -130,7 +130,7 @@ def register_database(page, site):
     site.first.copy("db.token", host)
     page.write("/etc/pyconsul.d/db.hcl", host)
     page.run("install -D", host)
-    wait_for(lambda: site.read("health/service/db?passing"), "db is listed")
+    wait_for(lambda: "1 passing" in site.first.run("pyconsul status db"), "db is listed", every_s=1)
     host.run("rm /etc/pyconsul.d/db.hcl; systemctl reload pyconsul")
 
 
