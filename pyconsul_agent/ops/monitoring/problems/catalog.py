@@ -49,7 +49,6 @@ class CatalogRules:
                 self._node_checks[check.node].append(check)
         self.instances: Sequence[FailingInstance] = ()
         """The failing instances, once `failures` has run. A standby fails only by its node's checks."""
-        self.roles = RoleRules(store, expectations.checks)
         self._unusable_services: set[str] = set()
         self._ephemeral_machines = {name for name, machine in self._enrolled_machines.items() if machine.retire_after_s}
         self.excused_machines = {
@@ -58,6 +57,7 @@ class CatalogRules:
             *self._ephemeral_machines,
         }
         """The machines that may be away: drained and ephemeral ones."""
+        self.roles = RoleRules(store, expectations.checks, expectations.departed_holders, self.excused_machines)
 
     def failures(self) -> Steps[list[Condition]]:
         """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""

@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence, Set
 
+from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.ops.monitoring.condition import Condition
-from pyconsul_agent.ops.monitoring.problems.check_history import CheckHistory
+from pyconsul_agent.ops.monitoring.problems.check_history import ENTRIES_MAX, CheckHistory
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, WARNING, FailingInstance, combined_state
 from pyconsul_agent.state.keys import service_key
@@ -45,6 +46,11 @@ class Candidate(Record):
     """Its own and its node's."""
 
     @property
+    def role_key(self) -> tuple[str, str]:
+        """Its service's lowercase name, and its role."""
+        return self.row.service.service.lower(), self.role
+
+    @property
     def is_healthy(self) -> bool:
         """Whether it passes or only warns, and therefore holds its role."""
         return combined_state(self.failing_checks) == WARNING
@@ -60,11 +66,42 @@ class Candidate(Record):
         return [check for check in self.failing_checks if check.service_id and combined_state([check]) == CRITICAL]
 
 
+class DepartedHolders:
+    """Remembers when an instance last held its role, after its drained machine has taken it out of the catalog."""
+
+    def __init__(self, history: CheckHistory, now: Callable[[], float]) -> None:
+        self._history = history
+        self._now = now
+        self._holders: BoundedCache[tuple[str, str], tuple[float, str]] = BoundedCache(ENTRIES_MAX)
+        """The time and the lowercase node, by service and role."""
+
+    def on_instance_removed(self, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
+        """Note a removed instance, with its own checks and its node's."""
+        candidate = Candidate(row, _role_of(row), checks)
+        if candidate.role and candidate.is_drained:
+            unfit_for_s = max(map(self._history.failed_for_s, candidate.own_failures), default=0.0)
+            holder = (self._now() - unfit_for_s, row.node.lower())
+            self._holders.put(candidate.role_key, max(holder, self._holders.get(candidate.role_key, holder)))
+
+    def forget(self, role_key: tuple[str, str]) -> None:
+        """Forget the departed holder of a role that has another."""
+        self._holders.pop(role_key, None)
+
+    def unfit_for_s(self, role_key: tuple[str, str], excused_machines: Set[str]) -> float:
+        """Return how long ago a machine that is still excused held a role, or infinity if none is known to have."""
+        held_at, node = self._holders.get(role_key, (-math.inf, ""))
+        return self._now() - held_at if node in excused_machines else math.inf
+
+
 class RoleRules:
     """One evaluation of the roles. It looks only at the services that have a failing instance with a role."""
 
-    def __init__(self, store: Store, history: CheckHistory) -> None:
+    def __init__(
+        self, store: Store, history: CheckHistory, departed: DepartedHolders, excused_machines: Set[str]
+    ) -> None:
         self._tables = store.tables
+        self._departed = departed
+        self._excused_machines = excused_machines
         self._history = history
         self._failing: dict[bytes, FailingInstance] = {}
         self._excused_keys: set[bytes] = set()
@@ -112,6 +149,8 @@ class RoleRules:
 
     def _evaluate_role(self, candidates: Sequence[Candidate]) -> None:
         is_held = any(candidate.is_healthy for candidate in candidates)
+        if is_held:
+            self._departed.forget(candidates[0].role_key)
         is_drained = not is_held and self._is_holder_drained(candidates)
         # A sidecar inherits its instance's metadata, and fails with it. The instance's service reports the role.
         if not is_held and candidates[0].row.service.kind != "connect-proxy":
@@ -134,8 +173,9 @@ class RoleRules:
         whose own checks still pass, or failed last.
         """
         drained = [self._unfit_for_s(candidate) for candidate in candidates if candidate.is_drained]
+        drained.append(self._departed.unfit_for_s(candidates[0].role_key, self._excused_machines))
         others = [self._unfit_for_s(candidate) for candidate in candidates if not candidate.is_drained]
-        return not others or min(drained, default=math.inf) < min(others)
+        return not others or min(drained) < min(others)
 
     def _unfit_for_s(self, candidate: Candidate) -> float:
         return max(map(self._history.failed_for_s, candidate.own_failures), default=-math.inf)

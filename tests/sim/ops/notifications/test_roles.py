@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.sim.alerts_support import on_one_server
+from tests.sim.alerts_support import in_office, on_one_server
 from tests.support.acl_cluster import API
 
 pytestmark = pytest.mark.heavy
@@ -182,3 +182,23 @@ def test_token_sees_only_the_standbys_and_nodes_that_it_may_read():
         assert [(row["Summary"], row["Details"]) for row in listed["Problems"]] == [(NO_ROLE, [])]
 
     with_database(scenario)
+
+
+@pytest.mark.parametrize(("drained", "is_lost"), [("n4", False), ("n5", True)])
+def test_machine_that_left_in_maintenance_excuses_only_the_role_that_it_held(drained, is_lost):
+    async def scenario(office):
+        for node, status in ((office.n4, "passing"), (office.n5, "critical"), (office.servers[0], "critical")):
+            service = {"Name": "pg", "Meta": {"pyconsul-role": "primary"}, "Check": {"TTL": "10h", "Status": status}}
+            await office.ok(node, "PUT /v1/agent/service/register", service)
+        machine = getattr(office, drained)
+        await office.ok(machine, "PUT /v1/agent/maintenance?enable=true")
+        await asyncio.sleep(5)
+        await machine.leave()
+        await asyncio.sleep(10)
+        if is_lost:
+            await office.set(office.n4, "pg", "fail")
+        await asyncio.sleep(5)
+        expected = [("critical", NO_PRIMARY.replace("db", "pg"))] if is_lost else []
+        assert await office.problems(office.servers[0]) == expected
+
+    in_office(scenario)
