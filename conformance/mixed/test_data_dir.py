@@ -7,6 +7,7 @@ import os
 import re
 import subprocess
 import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from conformance.mixed.moving import GUIDE, MANAGEMENT_TOKEN, api
 from tests.support import programs
 from tests.support.agents import Agent, Program, Start
 from tests.support.processes import OURS
+from tests.support.releases import PREVIOUS_RELEASE, unpack_release
 from tests.support.waiting import wait_for
 
 WAIT_S = 60.0
@@ -159,18 +161,22 @@ def test_single_server_moves_in_place_and_back(
 def test_three_servers_move_one_at_a_time_under_writes(
     start: Start, real_116: Program, net: str, tmp_path: Path, settings: dict[str, Any]
 ) -> None:
+    """The converted servers then restore a snapshot, go back to the previous release, and are upgraded again."""
+    previous_release = ("env", f"PYTHONPATH={unpack_release(PREVIOUS_RELEASE, tmp_path)}", *OURS)
     addresses = [f"{net}.{number}" for number in (1, 2, 3)]
     flags = ("-bootstrap-expect=3", write_config(tmp_path, retry_join=addresses, retry_interval="1s", **settings))
     servers = [start(real_116, f"s{number}", address, *flags) for number, address in enumerate(addresses)]
     acknowledged_keys: list[str] = []
     has_ended = threading.Event()
+    may_write = threading.Lock()
 
     def write() -> None:
         number = 0
         while not has_ended.wait(0.02):
             number += 1
             try:
-                api(servers[number % 3], "PUT", f"/v1/kv/load/{number}", b"x")
+                with may_write:
+                    api(servers[number % 3], "PUT", f"/v1/kv/load/{number}", b"x")
             except OSError:  # that server is being moved, or there is an election
                 continue
             acknowledged_keys.append(f"load/{number}")
@@ -183,18 +189,28 @@ def test_three_servers_move_one_at_a_time_under_writes(
         count = len(acknowledged_keys)
         wait_for(lambda: len(acknowledged_keys) > count + 100, "more writes", timeout_s=WAIT_S)
 
+    def switch_servers(program: Program, prepare: Callable[[Agent], object]) -> None:
+        for number, server in enumerate(servers):
+            wait_for_writes()
+            server.close()
+            prepare(server)
+            servers[number] = start(program, server.name, server.ip, *flags, "-present-version=1.16.4")
+            servers[number].wait_leader()
+            wait_for(lambda: voters() == original_voters, "the same voters", timeout_s=WAIT_S)
+
     wait_for(lambda: len(voters()) == 3, "three voters", timeout_s=WAIT_S)
     original_voters = voters()
     writer = threading.Thread(target=write)
     writer.start()
     try:
-        for number, server in enumerate(servers):
-            wait_for_writes()
-            server.close()
-            convert(server)
-            servers[number] = start(OURS, server.name, server.ip, *flags, "-present-version=1.16.4")
-            servers[number].wait_leader()
-            wait_for(lambda: voters() == original_voters, "the same voters", timeout_s=WAIT_S)
+        switch_servers(OURS, convert)
+        with may_write:  # the restore would undo a write in between
+            archive = servers[0].call("GET", "/v1/snapshot", None, {"X-Consul-Token": MANAGEMENT_TOKEN}).body
+            api(servers[0], "PUT", "/v1/snapshot", archive)
+        switch_servers(previous_release, lambda server: (server.data_dir / "raft/raft.db").unlink())
+        releases = {api(server, "GET", "/v1/status/diagnosis")["Release"] for server in servers}
+        assert releases == {PREVIOUS_RELEASE}
+        switch_servers(OURS, lambda _: None)
         wait_for_writes()
     finally:
         has_ended.set()

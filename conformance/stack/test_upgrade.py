@@ -4,7 +4,6 @@ import itertools
 import json
 import re
 import sys
-import tarfile
 import threading
 from contextlib import ExitStack, suppress
 
@@ -16,9 +15,8 @@ from conformance.stack.recipes import Recipe, complete_recipe
 from conformance.stack.second_cluster import api, start_shop
 from pyconsul_agent import sync
 from pyconsul_agent.version import VERSION
-from tests.support import programs
 from tests.support.processes import ROOT
-from tests.support.releases import PREVIOUS_RELEASE, RELEASES
+from tests.support.releases import PREVIOUS_RELEASE, RELEASES, unpack_release
 from tests.support.tiers import long_marks
 from tests.support.waiting import wait_for
 
@@ -48,11 +46,7 @@ def release(request):
 
 @pytest.fixture
 def released(release, tmp_path):
-    """The directory with the released package. Raises Missing in a clone without that commit."""
-    programs.call("git", "archive", "-o", tmp_path / "released.tar", RELEASES[release], "pyconsul_agent", cwd=ROOT)
-    with tarfile.open(tmp_path / "released.tar") as tar:
-        tar.extractall(tmp_path / "released", **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
-    return tmp_path / "released"
+    return unpack_release(release, tmp_path)
 
 
 def start_cluster(lan, package):

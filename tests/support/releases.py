@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import functools
 import subprocess
+import tarfile
+from pathlib import Path
 
+from tests.support import programs
 from tests.support.processes import ROOT
 
 RELEASES = {
@@ -20,6 +23,14 @@ RELEASES = {
 }
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
+
+
+def unpack_release(version: str, folder: Path) -> Path:
+    """Return a new directory with the released package. Raises Missing in a clone without that commit."""
+    programs.call("git", "archive", "-o", folder / "released.tar", RELEASES[version], "pyconsul_agent", cwd=ROOT)
+    with tarfile.open(folder / "released.tar") as tar:
+        tar.extractall(folder / "released", **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+    return folder / "released"
 
 
 def has_changed(path: str) -> bool:
