@@ -194,7 +194,7 @@ class Probe:
     def __init__(self, store):
         self.cache = CheckedCache(store, CacheBudget())
 
-    async def run(self, options, query, found=None):
+    async def run(self, options, query, found=None, keeps_index=False):
         self.watch = WatchSet()
         return finished(query(self.watch))
 
