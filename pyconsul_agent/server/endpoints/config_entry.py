@@ -250,7 +250,7 @@ class ConfigEntries(StoreService):
             index=index, kind=request.kind, entries=tuple(self._visible_entry(row, watch, caller) for row in matches)
         )
 
-    @query_handler(methods.CONFIG_ENTRY_LIST_ALL, EntryView)
+    @query_handler(methods.CONFIG_ENTRY_LIST_ALL, EntryView, keeps_index=True)
     def list_all(
         self, request: ConfigEntryListAllRequest, store: Store, watch: WatchSet, *, caller: ResolvedToken
     ) -> IndexedGenericConfigEntries:

@@ -49,7 +49,7 @@ class FederationStates(StoreService):
         index, row = system.federation_state(store, watch, request.target_datacenter)
         return FederationStateResponse(index=index, state=row)
 
-    @query_handler(methods.FEDERATION_STATE_LIST)
+    @query_handler(methods.FEDERATION_STATE_LIST, keeps_index=True)
     def list(self, request: DCSpecificRequest, store: Store, watch: WatchSet) -> IndexedFederationStates:
         """List the states of all datacenters."""
         index, rows = system.federation_states(store, watch)

@@ -62,6 +62,7 @@ def query_handler(
     row: str = "",
     compare: str = "",
     use_cache: bool = False,
+    keeps_index: bool = False,
 ) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request, store, watch)` as a query that `BlockingQueries.run` repeats. See `rpc_handler`
     for `caller`.
@@ -71,6 +72,9 @@ def query_handler(
     the replies of such a generator are reused: see `QueryCache.wrap` for what it may depend on.
 
     `compare` names a reply field that must change to end the wait, for a query whose index also covers other rows.
+
+    With `keeps_index`, a restore does not raise the reply's index. The lists that secondary datacenters replicate need
+    that: Consul's servers skip the rows that are older than the last index that they saw, unless the index falls.
     """
 
     def declare(function: FunctionT) -> FunctionT:
@@ -98,9 +102,8 @@ def query_handler(
                     read = on_frozen_view(store, caller.authorizer, query, peer=request.peer_name)
                 else:
                     read = run_on_view(store, caller.authorizer, query, view)
-                if compare:
-                    return blocking.run(request, read, found=_change_detector(compare, request.min_query_index))
-                return blocking.run(request, read, found=found)
+                is_found = _change_detector(compare, request.min_query_index) if compare else found
+                return blocking.run(request, read, found=is_found, keeps_index=keeps_index)
 
             return Endpoint(method, run, needs_token=takes_caller or view is not None)
 

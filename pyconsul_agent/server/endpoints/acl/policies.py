@@ -46,7 +46,7 @@ class Policies(ACLService):
             index, policy = acl_reads.policy_by_name(store, watch, request.policy_name)
         return ACLPolicyResponse(index=index, policy=policy)
 
-    @query_handler(methods.POLICY_LIST)
+    @query_handler(methods.POLICY_LIST, keeps_index=True)
     def list(self, request: ACLPolicyListRequest, store: Store, watch: WatchSet) -> ACLPolicyListResponse:
         """List all policies, without their rules."""
         index, rows = acl_reads.policies(store, watch)

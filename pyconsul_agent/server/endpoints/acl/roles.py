@@ -41,7 +41,7 @@ class Roles(ACLService):
             index, role = acl_reads.role_by_name(store, watch, request.role_name)
         return ACLRoleResponse(index=index, role=role)
 
-    @query_handler(methods.ROLE_LIST)
+    @query_handler(methods.ROLE_LIST, keeps_index=True)
     def list(self, request: ACLRoleListRequest, store: Store, watch: WatchSet) -> ACLRoleListResponse:
         """List all roles, or those linked to one policy."""
         index, rows = acl_reads.roles(store, watch)

@@ -140,7 +140,7 @@ class Tokens(ACLService):
             index, rows = acl_reads.tokens(self._store, watch, wanted)
             return ACLTokenListResponse(index=index, tokens=tuple(map(_to_list_stub, rows)))
 
-        return await self._blocking.run(request, query)
+        return await self._blocking.run(request, query, keeps_index=True)  # it is replicated: see `query_handler`
 
     @query_handler(methods.TOKEN_BATCH_READ)
     def batch_read(self, request: ACLTokenBatchGetRequest, store: Store, watch: WatchSet) -> ACLTokenBatchResponse:

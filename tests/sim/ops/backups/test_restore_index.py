@@ -1,4 +1,4 @@
-"""A restore raises the index of every read except that of one key, so that every watcher notices it."""
+"""A restore raises the index of reads, so that every watcher notices it. One key and replicated lists keep theirs."""
 
 import asyncio
 
@@ -13,6 +13,13 @@ from tests.support.watching.paths import CACHED_PATHS, OF_SERVERS
 KEY = "/v1/kv/app/a"
 TREE = "/v1/kv/app/?recurse"
 HEALTH = "/v1/health/service/web"
+REPLICATED_LISTS = (
+    "/v1/acl/policies",
+    "/v1/acl/roles",
+    "/v1/acl/tokens",
+    "/v1/config/",
+    "/v1/internal/federation-states",
+)
 
 
 def web(port):
@@ -49,12 +56,43 @@ def test_reads_report_a_higher_index_after_a_restore():
         paths = [
             path for path in (*CACHED_PATHS, *OF_SERVERS) if not path.startswith("/v1/kv/app/") and "{" not in path
         ]
-        paths += [TREE, f"{HEALTH}?cached", "/v1/catalog/services?cached", "/v1/acl/tokens"]
+        paths += [TREE, f"{HEALTH}?cached", "/v1/catalog/services?cached"]
+        paths = [path for path in paths if path not in REPLICATED_LISTS]
         for api in (server, client):
             for _ in range(3):  # a repeated read is served from caches
                 indexes = {path: (await read(api, path))[0] for path in paths}
                 assert {path: index for path, index in indexes.items() if 0 < index <= lost_index} == {}
             assert sum(map(bool, indexes.values())) > len(paths) - 5  # the others are errors without an index
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_replicated_lists_return_to_their_saved_index():
+    """Consul's secondary datacenters copy rows with an old `ModifyIndex` only after the list's index has fallen."""
+
+    async def scenario(site):
+        server = await site.server()
+
+        async def write_rows(name):
+            await server.ok("PUT /v1/acl/policy", {"Name": name})
+            await server.ok("PUT /v1/acl/role", {"Name": name})
+            await server.ok("PUT /v1/acl/token", {"Description": name})
+            await server.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": name})
+
+        async def indexes():
+            return {path: (await read(server, path))[0] for path in REPLICATED_LISTS}
+
+        await write_rows("saved")
+        await asyncio.sleep(5)  # the leader stores its federation state
+        saved_indexes = await indexes()
+        assert min(saved_indexes.values()) > 1
+        archive = (await server.ask("GET /v1/snapshot")).body
+        await write_rows("lost")
+        lost_index, _ = await read(server, "/v1/acl/policies")
+        await server.ok("PUT /v1/snapshot", archive)
+        assert await indexes() == saved_indexes
+        assert await read(server, "/v1/acl/policies", lost_index) == (saved_indexes["/v1/acl/policies"], 1)
 
     simulate(scenario)
 
