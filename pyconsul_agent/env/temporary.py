@@ -30,5 +30,5 @@ def locked_temporary_directory(prefix: str, parent: str | None = None) -> Iterat
 
 def mark_as_used(path: str) -> None:
     """Set a file's times to now, if it exists. Repeat this for as long as the file is needed."""
-    with suppress(OSError):  # whoever reads or writes the file reports its problems
+    with suppress(OSError):  # the code that reads or writes the file reports its problems
         os.utime(path, follow_symlinks=False)

@@ -1,4 +1,4 @@
-"""The faults of a round. Each one ends by itself, and several run at the same time."""
+"""The faults of a round. Each one ends automatically, and several run at the same time."""
 
 import asyncio
 import itertools

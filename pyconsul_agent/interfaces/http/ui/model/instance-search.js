@@ -30,7 +30,7 @@ export function searchEntries(nodes, addressOf) {
 }
 
 /**
- * Returns the matches, exact ones first. The service's name narrows a search, but is not enough by itself.
+ * Returns the matches, exact ones first. The service's name narrows a search, but is not enough alone.
  * @param {Entry[]} entries @param {string} search
  */
 export function findInstances(entries, search) {
