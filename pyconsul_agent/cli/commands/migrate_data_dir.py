@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Iterable, Sequence
+from contextlib import ExitStack
 from functools import partial
 
 from pyconsul_agent.cli.command import Command, Context
@@ -35,10 +36,14 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         context.print_line(f"Nothing to do: {data_dir} belongs to a client agent, and pyconsul can use it as it is.")
         return 0
     conversion = Conversion(data_dir)
-    with fail_on_error(UNCHANGED, ConsulError, OSError), conversion.locked():
-        if conversion.is_unfinished:
+    with ExitStack() as stack:
+        with fail_on_error(UNCHANGED, ConsulError, OSError):
+            stack.enter_context(conversion.locked())
+            is_unfinished = conversion.is_unfinished
+            log_path = None if is_unfinished else conversion.find_consul_log()
+        if is_unfinished:
             return _resume(context, conversion)
-        if (log_path := conversion.find_consul_log()) is None:
+        if log_path is None:
             context.print_line(f"Nothing to do: {data_dir} already belongs to pyconsul.")
             return 0
         return _convert(context, conversion, log_path)
@@ -49,7 +54,8 @@ def _resume(context: Context, conversion: Conversion) -> int:
         context.print_line("An earlier conversion was interrupted. Run this command without -dry-run to finish it.")
         return 0
     context.print_line("Finishing a conversion that was interrupted.")
-    _finish(context, conversion)
+    _finish(conversion)
+    _print_result(context, conversion)
     return 0
 
 
@@ -57,21 +63,27 @@ def _convert(context: Context, conversion: Conversion, log_path: str) -> int:
     store = Store()
     replay = partial(_replay, StateMachine(store, time.monotonic))
     if context.on("dry-run"):
-        _print_summary(context, conversion.check(log_path, replay))
+        with fail_on_error(UNCHANGED, ConsulError, OSError):
+            summary = conversion.check(log_path, replay)
+        _print_summary(context, summary)
         return report_incompatibilities(context, store)
     try:
         summary = conversion.convert(log_path, replay)
     except (ConsulError, OSError) as error:
         raise Failure(f"{INTERRUPTED if conversion.is_unfinished else UNCHANGED}: {error}") from None
+    _finish(conversion)  # before any output, which may fail
     _print_summary(context, summary)
-    _finish(context, conversion)
+    _print_result(context, conversion)
     report_incompatibilities(context, store)
     return 0
 
 
-def _finish(context: Context, conversion: Conversion) -> None:
+def _finish(conversion: Conversion) -> None:
     with fail_on_error(INTERRUPTED, OSError):
         conversion.finish()
+
+
+def _print_result(context: Context, conversion: Conversion) -> None:
     context.print_line(f"Converted. Consul's files, with its secrets, are kept in {conversion.original}.")
 
 

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 import fcntl
+import io
 import os
 import shutil
 import sqlite3
@@ -11,6 +12,7 @@ import sys
 import msgpack
 import pytest
 
+from pyconsul_agent.cli.main import main
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.raft.types import HardState
@@ -279,6 +281,18 @@ def test_full_disk_changes_nothing(raft, monkeypatch, owner, name, error, text):
     code, output = migrate(raft)
     assert (code, contents(raft.parent)) == (1, before)
     assert "nothing was changed" in output and text in output
+
+
+def test_output_that_cannot_be_written_does_not_interrupt_or_deny_the_conversion(raft):
+    class BrokenOutput(io.StringIO):
+        def write(self, text):
+            raise OSError(errno.EIO, "Input/output error")
+
+    write_wal(raft, puts(2, 12), TERM)
+    err = io.StringIO()
+    main(["migrate", "data-dir", str(raft.parent)], out=BrokenOutput(), err=err, environ={})
+    assert "nothing was changed" not in err.getvalue()
+    assert load(raft) == CONVERTED
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
