@@ -161,9 +161,15 @@ class Alarms:
         )
 
     def is_resolved(self, topic: Topic) -> bool:
-        """Return whether a topic has been healthy long enough for its incident to be resolved."""
+        """Return whether a topic has been healthy long enough for its incident to be resolved.
+
+        A new leader may report an outage that has already ended. That stays news until the next `update` finds it in
+        an open incident. If the incident were resolved before then, the same news would open another, and so on.
+        """
         state = self._topics.get(topic)
         if state is None or state.good_since is None:
+            return False
+        if any(timer.is_news for timer in state.timers.values()):
             return False
         return self._now - state.good_since >= self._resolve_delay_s(state.incident_count - 1)
 

@@ -98,6 +98,18 @@ def test_new_leader_reports_recent_unreported_outage(elected_at, is_news):
     assert bool(alarms.news()) is is_news
 
 
+def test_outage_that_is_reported_after_its_end_is_one_incident():
+    alarms = Alarms(RECEIVER)
+    for now in range(80):
+        run_steps(alarms.update(by_topic([WEB] if now < 40 else []), [], now))
+    incident = alarms.revised(WEB.topic, Incident(reported={}))
+    assert WEB.topic in alarms.news()
+    assert not alarms.is_resolved(WEB.topic)  # the leader would open another incident for the same news
+    run_steps(alarms.update({}, [incident], 80))
+    assert not alarms.news()
+    assert alarms.is_resolved(WEB.topic)
+
+
 def test_staggered_instance_starts_do_not_form_outage():
     assert messages(lambda now: [replace(WEB, subject=f"web-{now // 20}")], 200) == []
 
