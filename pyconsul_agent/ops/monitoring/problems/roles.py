@@ -65,6 +65,14 @@ class Candidate(Record):
         """Its own critical checks, without the one that stands for maintenance."""
         return [check for check in self.failing_checks if check.service_id and combined_state([check]) == CRITICAL]
 
+    @property
+    def disqualifying_checks(self) -> list[HealthCheck]:
+        """Its own failures and, if it is drained, that of its agent, after which passing checks prove nothing."""
+        if not self.is_drained:
+            return self.own_failures
+        agent_checks = [check for check in self.failing_checks if check.check_id == SERF_HEALTH]
+        return [*self.own_failures, *(check for check in agent_checks if check.status == CRITICAL)]
+
 
 class DepartedHolders:
     """Remembers when an instance last held its role, after its drained machine has taken it out of the catalog."""
@@ -79,7 +87,7 @@ class DepartedHolders:
         """Note a removed instance, with its own checks and its node's."""
         candidate = Candidate(row, _role_of(row), checks)
         if candidate.role and candidate.is_drained:
-            unfit_for_s = max(map(self._history.failed_for_s, candidate.own_failures), default=0.0)
+            unfit_for_s = max(map(self._history.failed_for_s, candidate.disqualifying_checks), default=0.0)
             holder = (self._now() - unfit_for_s, row.node.lower())
             self._holders.put(candidate.role_key, max(holder, self._holders.get(candidate.role_key, holder)))
 
@@ -178,7 +186,7 @@ class RoleRules:
         return not others or min(drained) < min(others)
 
     def _unfit_for_s(self, candidate: Candidate) -> float:
-        return max(map(self._history.failed_for_s, candidate.own_failures), default=-math.inf)
+        return max(map(self._history.failed_for_s, candidate.disqualifying_checks), default=-math.inf)
 
     def _report_vacancy(self, candidate: Candidate, *, is_drained: bool) -> None:
         name = candidate.row.service.service

@@ -171,6 +171,21 @@ def test_drained_primary_is_listed_and_becomes_a_warning_after_an_hour():
     with_database(scenario)
 
 
+def test_drained_primary_that_was_switched_off_does_not_hide_the_loss_of_its_successor():
+    async def scenario(db, office):
+        await db.set_node_check("a", "serfHealth", "passing")
+        await db.set_node_check("a", "_node_maintenance")
+        await db.set_node_check("a", "serfHealth")  # its own checks keep their last results
+        await asyncio.sleep(5)
+        assert await db.problems() == []
+        await db.become("b", "primary")
+        await asyncio.sleep(5)
+        await db.become("b", "replica")
+        assert await db.problems() == [("critical", NO_PRIMARY)]
+
+    with_database(scenario)
+
+
 def test_token_sees_only_the_standbys_and_nodes_that_it_may_read():
     async def scenario(db, office):
         rules = 'agent_prefix "" { policy = "read" } node "b" { policy = "read" } service "db" { policy = "read" }'
