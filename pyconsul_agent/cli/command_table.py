@@ -297,7 +297,7 @@ COMMANDS: dict[str, Entry] = {
     "watch": Entry("Watches cluster data for changes", "watch:WATCH"),
 }
 
-UNIX_COMMANDS = ("connect redirect-traffic", "install", "lock", "operator recover", "upgrade")
+UNIX_COMMANDS = ("connect redirect-traffic", "install", "lock", "migrate data-dir", "operator recover", "upgrade")
 """The commands that are refused on Windows. They need users, process groups, systemd or a data directory."""
 
 HELP_SECTIONS = {
