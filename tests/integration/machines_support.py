@@ -184,7 +184,7 @@ class Machine:
 def _copy_checkout(target: Path) -> Path:
     """Copy what an installation needs, so that edits during the test have no effect."""
     target.mkdir()
-    parts = ("pyconsul_agent", "scripts", "examples", "pyproject.toml", "README.md", "LICENSE")
+    parts = ("pyconsul_agent", "scripts", "examples", "requirements", "pyproject.toml", "README.md", "LICENSE")
     subprocess.run(["cp", "-a", *(ROOT / part for part in parts), target], check=True)
     # Tests that run under `umask 077` leave private bytecode files, which `install` cannot fix on a read-only mount.
     subprocess.run(["chmod", "-R", "a+rX", target], check=True)
