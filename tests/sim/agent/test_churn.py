@@ -40,12 +40,12 @@ BOUNDED = {
 """The attributes that have limits of their own, which this churn does not reach. So has every `BoundedCache`."""
 LONG_LIVED_TYPES = {
     "CacheEntry",
+    "FetchSlot",
     "MuxStream",
     "PortProtocol",
     "Reader",
     "Timeout",
     "_Call",
-    "_FetchSlot",
     "_ServedStream",
 }
 """These live long enough to be frozen (`env/heap.py`), after which only reference counts free them promptly."""
