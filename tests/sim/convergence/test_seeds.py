@@ -28,6 +28,8 @@ ROUNDS = 7
 LATENCIES_S = (0.0002, 0.002, 0.015, 0.002, 0.0002)
 FULL_CACHE_ENTRIES = 12
 """One seed in seven has caches that hold only about a third of what the first client is asked for."""
+TOMBSTONE_S = 120.0
+"""Shorter than a run, so that tombstones are reaped. Like their real 15 minutes, it is longer than any fault."""
 CACHEABLE_PATHS = (
     "/v1/health/service/web",
     "/v1/health/service/web?passing",
@@ -145,8 +147,7 @@ SEEDS = [*seed_params([6, 7, 8], pytest.mark.gate, long=60), *seed_params([9, 11
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_every_reader_converges(seed, monkeypatch):
-    # Tombstones last 15 minutes, and no round does.
-    monkeypatch.setattr(tombstones, "TombstoneTimer", partial(tombstones.TombstoneTimer, 20.0, 5.0))
+    monkeypatch.setattr(tombstones, "TombstoneTimer", partial(tombstones.TombstoneTimer, TOMBSTONE_S, 5.0))
     if seed % (len(LAYOUTS) + 1) == 0:
         monkeypatch.setattr(factories, "CacheLimits", partial(CacheLimits, entries_max=FULL_CACHE_ENTRIES))
     link = LinkOptions(latency_s=LATENCIES_S[seed % len(LATENCIES_S)])
