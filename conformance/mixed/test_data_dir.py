@@ -66,6 +66,8 @@ def fill(server: Agent, prefix: str) -> None:
 
 
 def listings(server: Agent) -> dict[str, Any]:
+    # A new leader of Consul 1.8 serves default reads while it still replays its log.
+    wait_for(lambda: api(server, "GET", "/v1/catalog/nodes?consistent"), "a consistent read", timeout_s=WAIT_S)
     bodies = wait_for(lambda: {path: api(server, "GET", path) for path in LISTINGS}, "the listings", timeout_s=WAIT_S)
     for path in ("/v1/acl/tokens", "/v1/acl/policies"):  # Consul 1.8 lists them in another order
         bodies[path].sort(key=lambda row: row["CreateIndex"])
