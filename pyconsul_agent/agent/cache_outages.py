@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 from pyconsul_agent.agent.cache_table import CacheEntry
 from pyconsul_agent.env.base import Clock
@@ -29,6 +30,8 @@ class FailedRead(Record, eq=False):
     entry: CacheEntry
     probe: Callable[[], Awaitable[object]]
     retry_now: asyncio.Event
+    ends_wait: Callable[[Any], bool] = lambda reply: True
+    """Whether the probe has succeeded if it gets this reply."""
 
 
 class Outages:
@@ -77,11 +80,11 @@ class Outages:
             return False
         reads[read] = reads.pop(read)
         try:
-            await read.probe()
+            reply = await read.probe()
         except ConsulError as error:
             self._log.debug("The cache still cannot be refreshed", error=str(error))
             return False
-        return True
+        return read.ends_wait(reply)
 
 
 async def interruptible_sleep(span_s: float, wake_event: asyncio.Event) -> None:

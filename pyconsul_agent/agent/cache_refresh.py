@@ -80,7 +80,8 @@ class FetchSlot:
         self.fetches = Notifier()
         self.retry_now = asyncio.Event()
         self.older_reply: QueryMeta | None = None
-        """The latest reply with a lower index and other rows than the entry, until the leader has been asked."""
+        """The latest reply with a lower index and other rows than the entry, until the two agree again."""
+        self.has_new_older_reply = asyncio.Event()
         self.leader_check: asyncio.Task[None] | None = None
         self.idle_timer: asyncio.TimerHandle | None = None
 
@@ -310,6 +311,7 @@ class Refresher:
             entry.lost_contact_at = None
             return
         slot.older_reply = reply
+        slot.has_new_older_reply.set()
         if slot.leader_check is None:
             slot.leader_check = self._leader_checks.start_task(self._check_with_leader(slot), "cache leader check")
 
@@ -341,11 +343,14 @@ class Refresher:
         failures = 0
         try:
             while (older_reply := slot.older_reply) is not None and not entry.gone:
+                slot.has_new_older_reply.clear()
                 if await self._store_leaders_rows(slot, older_reply):
                     failures = 0
-                    if slot.older_reply is older_reply:
+                    if slot.older_reply is older_reply and not _is_behind(older_reply, entry):
                         slot.older_reply = None
                     await sleep(LEADER_READ_INTERVAL_S)
+                    if slot.older_reply is older_reply:
+                        await self._wait_while_server_lags(slot)
                 else:
                     failures += 1
                     read = FailedRead(entry, partial(self._read_at_leader, slot), asyncio.Event())
@@ -355,6 +360,21 @@ class Refresher:
             self._evict(slot)
             raise
         slot.leader_check = None
+
+    async def _wait_while_server_lags(self, slot: FetchSlot) -> None:
+        """Wait until the lagging server sends another reply, or the leader no longer has the entry's rows.
+
+        The entry holds rows that only the leader has reported. If that leader is lost, `cluster recover` may continue
+        from the lagging server. Its own rows do not change then, so it would never send the reply that corrects them.
+        """
+        entry = slot.entry
+        read = FailedRead(
+            entry,
+            partial(self._read_at_leader, slot),
+            slot.has_new_older_reply,
+            ends_wait=lambda reply: _index_of(reply) < entry.index,
+        )
+        await self._outages.wait((slot.datacenter, "lagging server"), read, REFRESH_WAIT_S)
 
     async def _store_leaders_rows(self, slot: FetchSlot, older_reply: QueryMeta) -> bool:
         """Store what the leader has, and return whether it has responded."""
@@ -383,6 +403,10 @@ class Refresher:
 
     async def _read_at_leader(self, slot: FetchSlot) -> Any:
         return await self._caller.call(slot.method, replace(slot.request, allow_stale=False))
+
+
+def _is_behind(reply: QueryMeta, entry: CacheEntry) -> bool:
+    return max(1, reply.index) < entry.index and not entry.has_rows_of(reply)
 
 
 def _index_of(reply: object) -> int:

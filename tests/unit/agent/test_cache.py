@@ -445,10 +445,46 @@ async def test_lagging_server_does_not_take_a_cached_reply_back(cache, servers):
     await cluster.move_to_server_at(3)
     await asyncio.sleep(60)
     assert await get_first_node(cache) == ("n5", hit())
-    assert len(cluster.leader.asked) <= 2
     servers.write(6)
     await asyncio.sleep(0.01)
     assert await get_first_node(cache) == ("n6", hit())
+
+
+@scenario()
+async def test_entries_at_a_lagging_server_share_one_probe_a_second(cache, servers):
+    cluster = Cluster(servers)
+    for number in range(20):
+        await get_first_node(cache, service_name=f"s{number}")
+    await cluster.move_to_server_at(3)
+    await asyncio.sleep(5)
+    cluster.leader.asked.clear()
+    cluster.leader.write(7)
+    await asyncio.sleep(30)
+    assert len(cluster.leader.asked) == 30 / PROBE_INTERVAL_S
+    servers.write(7)
+    await asyncio.sleep(0.01)
+    cluster.leader.asked.clear()
+    await asyncio.sleep(600)
+    assert cluster.leader.asked == []
+
+
+@pytest.mark.parametrize("outage_s", [0, 20, 300])
+def test_leaders_rows_are_dropped_if_a_recovery_continues_from_the_lagging_server(outage_s):
+    @scenario()
+    async def recover(cache, servers):
+        cluster = Cluster(servers)
+        names = [f"s{number}" for number in range(20)]
+        for name in names:
+            await get_first_node(cache, service_name=name)
+        await cluster.move_to_server_at(3)
+        await asyncio.sleep(5)
+        cluster.leader.error = RPCError("No cluster leader")
+        await asyncio.sleep(outage_s)
+        cluster.leader.index, cluster.leader.error = 3, None
+        await asyncio.sleep(3)
+        assert {(await get_first_node(cache, service_name=name))[0] for name in names} == {"n3"}
+
+    recover()
 
 
 @scenario()

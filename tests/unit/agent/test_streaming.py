@@ -234,6 +234,18 @@ async def test_older_state_is_not_accepted_without_a_leader(agent):
 
 
 @with_agent
+async def test_recovery_from_the_lagging_server_is_followed_although_its_feed_is_silent(agent):
+    agent.write(register("web"), register("web", 2))
+    await agent.get()
+    async with moved_to_older_server(agent) as survivor:
+        await asyncio.sleep(5)
+        assert (await agent.get())[:2] == (["web1", "web2"], 12)
+        agent.store = survivor.store
+        await asyncio.sleep(2)
+        assert await agent.get() == (["web1"], 11, 1, True)
+
+
+@with_agent
 async def test_rebuilt_cluster_with_lower_indexes_is_followed(agent):
     agent.write(*(register("web", number) for number in range(1, 20)))
     await agent.get()
