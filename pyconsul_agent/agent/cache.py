@@ -264,8 +264,13 @@ class Cache:
                     request = with_wait(request, deadline - asyncio.get_running_loop().time())
                 reply = await self._caller.call(kind.method, request)
                 if isinstance(reply, QueryMeta):
-                    self._table.note_served_index(entry.key, reply.index)
+                    self._note_served_index(entry.key, reply.index)
                 return CacheResult(reply, hit=False)
+
+    def _note_served_index(self, key: bytes, index: int) -> None:
+        self._table.note_served_index(key, index)
+        if (slot := self._slots.get(key)) is not None:
+            self._refresher.catch_up(slot)
 
     async def _current_permissions(self, tokens: TokenResolver, key: bytes, secret: str) -> Authorizer | None:
         """Return the token's current permissions, and evict an entry that was created under different ones.

@@ -152,6 +152,12 @@ class Refresher:
         finally:
             slot.end_leader_check()
 
+    def catch_up(self, slot: FetchSlot) -> None:
+        """Ask the leader if a caller has got a higher index than the entry's by reading on its own."""
+        entry = slot.entry
+        if entry.refreshed and entry.valid and entry.awaited_index:
+            self._ask_leader(slot, slot.older_reply or entry.value)
+
     # --- blocking queries -----------------------------------------------------------------------------------------
 
     async def _refresh(self, slot: FetchSlot) -> None:
@@ -310,7 +316,10 @@ class Refresher:
             slot.end_leader_check()
             entry.lost_contact_at = None
             return
-        slot.older_reply = reply
+        self._ask_leader(slot, reply)
+
+    def _ask_leader(self, slot: FetchSlot, older_reply: Any) -> None:
+        slot.older_reply = older_reply
         slot.has_new_older_reply.set()
         if slot.leader_check is None:
             slot.leader_check = self._leader_checks.start_task(self._check_with_leader(slot), "cache leader check")

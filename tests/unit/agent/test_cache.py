@@ -560,6 +560,22 @@ async def test_watcher_of_an_evicted_entry_does_not_go_back(cache, servers):
     assert await get_first_node(cache) == ("n8", MISS)
 
 
+@scenario(entries_max=1)
+async def test_index_that_a_watcher_got_on_its_own_is_dropped_after_a_recovery(cache, servers):
+    cluster = Cluster(servers)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5))
+    await asyncio.sleep(1)
+    await get_first_node(cache, service_name="another")
+    assert await get_first_node(cache) == ("n5", MISS)
+    cluster.leader.write(8)
+    assert await watcher == ("n8", MISS)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=8))
+    await asyncio.sleep(5)
+    assert await get_first_node(cache) == ("n8", hit())
+    cluster.leader.index = 5
+    assert await asyncio.wait_for(watcher, 2) == ("n5", MISS)
+
+
 @scenario()
 async def test_leader_reads_in_flight_are_limited(cache, servers):
     cluster = Cluster(servers)
