@@ -45,7 +45,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
     wait_s_of,
-    with_wait,
+    without_wait,
 )
 from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.msgpack import encode
@@ -260,9 +260,10 @@ class Cache:
                     return _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
                 raise _copy_error(entry.error)
             if entry.gone:
-                if request.min_query_index:
-                    request = with_wait(request, deadline - asyncio.get_running_loop().time())
-                reply = await self._caller.call(kind.method, request)
+                if kind.refreshed and request.min_query_index:
+                    reply = await self._refresher.wait_without_entry(kind.method, request, deadline)
+                else:
+                    reply = await self._caller.call(kind.method, without_wait(request))
                 if isinstance(reply, QueryMeta):
                     self._note_served_index(entry.key, reply.index)
                 return CacheResult(reply, hit=False)

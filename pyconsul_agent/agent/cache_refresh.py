@@ -33,7 +33,7 @@ from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, Refused, 
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.methods import HEALTH_SERVICE_NODES, Method
-from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, without_wait
+from pyconsul_agent.structs.requests import LOST_INDEX_WAIT_S, QueryMeta, QueryOptions, with_wait, without_wait
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 from pyconsul_agent.wire.subscribe import EVENT
 
@@ -151,6 +151,18 @@ class Refresher:
             await self._refresh(slot)
         finally:
             slot.end_leader_check()
+
+    async def wait_without_entry(self, method: Method[Any, Any], request: QueryOptions, deadline: float) -> Any:
+        """Finish a blocking query whose entry was evicted. Like a refresh, it blocks only on a confirmed index."""
+        loop = asyncio.get_running_loop()
+        reply = await self._caller.call(method, without_wait(request))
+        if max(1, _index_of(reply)) == request.min_query_index:
+            blocking_request = replace(with_wait(request, deadline - loop.time()), must_revalidate=True)
+            reply = await self._caller.call(method, blocking_request)
+        if max(1, _index_of(reply)) >= request.min_query_index:
+            return reply
+        wait_s = min(deadline - loop.time(), LOST_INDEX_WAIT_S)
+        return await self._caller.call(method, replace(with_wait(request, wait_s), allow_stale=False))
 
     def catch_up(self, slot: FetchSlot) -> None:
         """Ask the leader if a caller has got a higher index than the entry's by reading on its own."""

@@ -576,6 +576,28 @@ async def test_index_that_a_watcher_got_on_its_own_is_dropped_after_a_recovery(c
     assert await asyncio.wait_for(watcher, 2) == ("n5", MISS)
 
 
+@scenario(entries_max=1)
+async def test_watcher_of_an_evicted_entry_does_not_wait_with_a_lost_index(cache, servers):
+    Cluster(servers)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=8))
+    await asyncio.sleep(1)
+    await get_first_node(cache, service_name="another")
+    assert await asyncio.wait_for(watcher, 2) == ("n5", MISS)
+
+
+@scenario(entries_max=1)
+async def test_stale_watcher_of_an_evicted_entry_needs_the_leader_only_at_a_lagging_server(cache, servers):
+    cluster = Cluster(servers)
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5, allow_stale=True))
+    await asyncio.sleep(1)
+    await get_first_node(cache, service_name="another")
+    await asyncio.sleep(30)
+    assert not watcher.done()
+    assert cluster.leader.asked == []
+    servers.write(3)
+    assert await asyncio.wait_for(watcher, 2) == ("n5", MISS)
+
+
 @scenario()
 async def test_leader_reads_in_flight_are_limited(cache, servers):
     cluster = Cluster(servers)
