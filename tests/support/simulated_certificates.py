@@ -15,7 +15,7 @@ NO_CHECK_TIME = 0x200000
 
 @contextmanager
 def seeded_keys(world):
-    """Keys and serial numbers come from the seed: fingerprints decide the order of rows."""
+    """Keys, serial numbers and signatures follow the seed: fingerprints order rows, and sizes decide delays."""
     draw = world.draw("keys")
 
     def make_key(kind="ec", bits=256):
@@ -24,8 +24,21 @@ def seeded_keys(world):
     with (
         patch.object(issuing, "make_key", make_key),
         patch.object(x509, "random_serial_number", lambda: draw.getrandbits(150) + 1),
+        deterministic_signatures(x509.CertificateBuilder),
+        deterministic_signatures(x509.CertificateSigningRequestBuilder),
     ):
         yield
+
+
+def deterministic_signatures(builder_class):
+    """Return a patch that makes a builder derive ECDSA's random number from the key and the data (RFC 6979)."""
+    original_sign = builder_class.sign
+
+    def sign(builder, key, algorithm):
+        is_ecdsa = isinstance(key, ec.EllipticCurvePrivateKey)
+        return original_sign(builder, key, algorithm, ecdsa_deterministic=is_ecdsa or None)
+
+    return patch.object(builder_class, "sign", sign)
 
 
 @contextmanager
