@@ -25,6 +25,8 @@ from pyconsul_agent.wire.msgpack import encode
 LAST_GET_TTL_S = 72 * 3600.0
 CACHE_ENTRIES_MAX = 2048
 """The maximum number of entries. Each refreshed entry also holds a blocking query open on a server."""
+EVICTED_INDEXES_MAX = 4 * CACHE_ENTRIES_MAX
+"""How many evicted entries' indexes are kept. A cache that is too small evicts more entries than it holds."""
 IN_USE_S = 600.0
 """An entry counts as in use for this long after a request, which is the longest wait of a blocking query."""
 BYTES_PER_ENTRY = 14 * 1024
@@ -142,7 +144,7 @@ class CacheTable:
         self._budget = budget
         self._limits = limits
         self._entries: OrderedDict[bytes, CacheEntry] = OrderedDict()
-        self._highest_indexes = BoundedCache[bytes, int](limits.entries_max)
+        self._highest_indexes = BoundedCache[bytes, int](EVICTED_INDEXES_MAX)
         """The highest index of each evicted entry, kept in case the entry is recreated.
 
         This is needed because a snapshot restore can also cause an eviction.

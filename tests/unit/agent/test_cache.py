@@ -549,6 +549,15 @@ async def test_recreated_entry_does_not_go_back_unless_there_is_no_leader(cache,
     assert await asyncio.wait_for(watcher, 3) == ("n4", MISS)
 
 
+@scenario(entries_max=2)
+async def test_lost_index_is_recognized_after_more_evictions_than_the_cache_holds(cache, servers):
+    await get_first_node(cache)
+    for number in range(7):
+        await get_first_node(cache, service_name=f"s{number}")
+    servers.write(3)
+    assert await asyncio.wait_for(get_first_node(cache, min_query_index=5), 2) == ("n3", MISS)
+
+
 @scenario(entries_max=1)
 async def test_watcher_of_an_evicted_entry_does_not_go_back(cache, servers):
     cluster = Cluster(servers)
