@@ -453,7 +453,7 @@ MUTANTS = (
     Mutant("lost_frames_keep_their_connection", "runtime/rpc/mux.py", "                transport.abort()\n                raise\n", "                raise\n", "failing requests"),
     # --- convergence --------------------------------------------------------------------------------------------
     Mutant("cache_follows_a_lagging_server", "agent/cache_refresh.py", ">= max(entry.index, entry.awaited_index):", ">= 0:", "cache"),
-    Mutant("cache_blocks_after_an_early_reply", "agent/cache_refresh.py", "if entry.error is None and has_ended_early:", "if False:", "cache"),
+    Mutant("cache_blocks_after_an_early_reply", "agent/cache_refresh.py", "has_ended_early:\n                index = 0\n", "has_ended_early:\n", "cache"),
     Mutant("cache_trusts_a_lagging_server_to_catch_up", "agent/cache_refresh.py", " and not _is_behind(older_reply, entry):", ":", "cache"),
     Mutant("end_of_an_outage_goes_unnoticed", "agent/cache_outages.py", "if await self._probe_succeeds(reads):", "if False:", "cache"),
     Mutant("failed_feed_stays_open", "server/feeds.py", "            self.close()\n            raise\n", "            raise\n", "subscriptions"),
