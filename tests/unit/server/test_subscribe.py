@@ -190,7 +190,7 @@ async def test_error_in_a_feed_ends_its_subscriptions_with_a_reset(world):
         with mock.patch.object(feed_module, "encode_events", side_effect=KeyError("planted")):
             world.write(deregister("web"))
             with pytest.raises(GRPCError) as end:
-                await anext(stream)
+                await asyncio.wait_for(anext(stream), 5)
     assert end.value.status == Status.ABORTED
     assert [type(error) for error in errors] == [KeyError]
     async with world.subscribe() as stream:
