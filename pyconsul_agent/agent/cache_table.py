@@ -19,7 +19,7 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.rate import TokenBucket
 from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record
 from pyconsul_agent.structs.base import seconds
-from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
+from pyconsul_agent.structs.requests import IndexedServices, QueryMeta, QueryOptions
 from pyconsul_agent.wire.msgpack import encode
 
 LAST_GET_TTL_S = 72 * 3600.0
@@ -258,6 +258,8 @@ def _rows(reply: object) -> object:
     """Return the content of a reply without its query metadata."""
     if not isinstance(reply, QueryMeta):
         return reply
+    if isinstance(reply, IndexedServices):  # compat: Consul lists a service's tags in random order
+        return {name: frozenset(tags or ()) for name, tags in (reply.services or {}).items()}
     return [getattr(reply, spec.name) or None for spec in fields(reply) if spec.name not in _META_FIELDS]
 
 

@@ -25,6 +25,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.structs.requests import (
     DatacentersRequest,
+    DCSpecificRequest,
     IndexedServiceNodes,
     IndexedServices,
     PreparedQueryExecuteRequest,
@@ -466,6 +467,25 @@ async def test_entries_at_a_lagging_server_share_one_probe_a_second(cache, serve
     cluster.leader.asked.clear()
     await asyncio.sleep(600)
     assert cluster.leader.asked == []
+
+
+@pytest.mark.parametrize(("tags", "is_lagging"), [(("b", "a"), False), (("a",), True)])
+def test_order_of_a_services_tags_is_no_sign_of_a_lagging_server(tags, is_lagging):
+    @scenario()
+    async def move(cache, servers):
+        cluster = Cluster(servers)
+
+        async def list_services(method, request):
+            index = (await cluster.call(method, request)).index
+            return IndexedServices(index=index, services={"web": ("a", "b") if index == 5 else tags})
+
+        servers.call = list_services
+        await cache.get(caches.SERVICES, DCSpecificRequest(datacenter="dc1", use_cache=True))
+        await cluster.move_to_server_at(3)
+        await asyncio.sleep(30)
+        assert bool(cluster.leader.asked) == is_lagging
+
+    move()
 
 
 @pytest.mark.parametrize("outage_s", [0, 20, 300])
