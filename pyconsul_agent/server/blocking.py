@@ -67,10 +67,13 @@ class IndexThreshold(MutableRecord):
 
         Writes to other rows raise the index of a missing row, and would wake its watcher needlessly. So if the row was
         missing and still is, the threshold rises to the new index. The deletion of a row does end the wait.
+
+        A row that is missing at a lower index does not count. This server may lag behind the one that showed the row to
+        the watcher, and may then apply its creation and its deletion together.
         """
         if not found and self._absent and index > self.index:
             self.index = index
-        self._absent = not found
+        self._absent = not found and index >= self.index
         return index > self.index
 
 

@@ -234,6 +234,12 @@ def test_index_threshold_advances_while_row_stays_missing():
     assert threshold.is_exceeded_by(10, found=True)
 
 
+def test_lagging_server_reports_the_deletion_of_a_row_that_it_never_showed():
+    threshold = IndexThreshold(7)
+    assert not threshold.is_exceeded_by(5, found=False)
+    assert threshold.is_exceeded_by(9, found=False)
+
+
 def test_first_not_found_result_exceeds_threshold_if_index_advanced():
     assert IndexThreshold(5).is_exceeded_by(6, found=False)
 
