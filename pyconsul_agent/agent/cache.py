@@ -45,6 +45,7 @@ from pyconsul_agent.structs.requests import (
     QueryOptions,
     QuerySource,
     wait_s_of,
+    with_wait,
     without_wait,
 )
 from pyconsul_agent.telemetry.log_limits import OnceLog
@@ -196,12 +197,23 @@ class Cache:
         pending_fetch = self._wait_for_fetch(slot, slot.fetches.version, slot.entry.corrections, kind, request)
         if tokens is None or not request.min_query_index:
             return await pending_fetch
+        deadline = asyncio.get_running_loop().time() + wait_s_of(request)
         try:
             return await tokens.run_while_authorized(
                 request.token, lambda caller: _may_use_entry(caller, authorizer), pending_fetch
             )
         except PermissionRevoked:
-            return await self.get(kind, replace(request, min_query_index=0))
+            return await self._get_with_new_rights(kind, request, key, deadline)
+
+    async def _get_with_new_rights(
+        self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, deadline: float
+    ) -> CacheResult[ReplyT]:
+        """End a watcher's wait with the rows that it may see now, unless only a lagging server has reported them."""
+        result = await self.get(kind, replace(request, min_query_index=0))
+        slot = self._slots.get(key)
+        if slot is None or not slot.entry.awaited_index or slot.entry.index >= request.min_query_index:
+            return result
+        return await self.get(kind, with_wait(request, deadline - asyncio.get_running_loop().time()))
 
     def peek(self, key: bytes, secret: str) -> Any:
         """Return what `get` would return at once for a non-blocking request of a refreshed kind, or else None."""

@@ -156,7 +156,10 @@ def make_repeatable(world, monkeypatch):
     monkeypatch.setattr(tables, "random", world.draw("tables"))
 
 
-SEEDS = [*seed_params([6, 7, 8], pytest.mark.gate, long=60), *seed_params([9, 11, 1015], pytest.mark.heavy, long=0)]
+SEEDS = [
+    *seed_params([6, 7, 8], pytest.mark.gate, long=60),
+    *seed_params([9, 11, 1015, 21510498], pytest.mark.heavy, long=0),
+]
 
 
 @pytest.mark.parametrize("seed", SEEDS)

@@ -6,7 +6,7 @@ from itertools import pairwise
 
 import pytest
 
-from pyconsul_agent.acl.resolved import UNRESTRICTED
+from pyconsul_agent.acl.resolved import UNRESTRICTED, PermissionRevoked
 from pyconsul_agent.agent import cache as caches
 from pyconsul_agent.agent.cache import Cache, cache_key
 from pyconsul_agent.agent.cache_outages import PROBE_INTERVAL_S
@@ -567,6 +567,43 @@ async def test_recreated_entry_does_not_go_back_unless_there_is_no_leader(cache,
     assert not watcher.done()
     cluster.leader.index, cluster.leader.error = 4, None
     assert await asyncio.wait_for(watcher, 3) == ("n4", MISS)
+
+
+class RightsThatChangeOnce:
+    """Resolves every token to the same rights, until `change` replaces them and interrupts the watcher."""
+
+    def __init__(self):
+        self._caller = UNRESTRICTED
+        self._has_changed = asyncio.Event()
+
+    def change(self):
+        self._caller = replace(UNRESTRICTED, authorizer=object())
+        self._has_changed.set()
+
+    def resolve_nowait(self, secret):
+        return self._caller
+
+    async def run_while_authorized(self, secret, is_authorized, work):
+        if self._has_changed.is_set():
+            return await work
+        task = asyncio.ensure_future(work)
+        await self._has_changed.wait()
+        task.cancel()
+        raise PermissionRevoked
+
+
+@scenario()
+async def test_changed_rights_do_not_take_a_watcher_back_to_a_lagging_server(cache, servers):
+    cluster = Cluster(servers)
+    tokens = cache._tokens = RightsThatChangeOnce()
+    watcher = asyncio.ensure_future(get_first_node(cache, min_query_index=5))
+    cluster.leader.error = RPCError("No cluster leader")
+    await cluster.move_to_server_at(3)
+    tokens.change()
+    await asyncio.sleep(30)
+    assert not watcher.done()
+    cluster.leader.index, cluster.leader.error = 6, None
+    assert await asyncio.wait_for(watcher, 2) == ("n6", MISS)
 
 
 @scenario(entries_max=2)
