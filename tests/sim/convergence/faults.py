@@ -7,7 +7,7 @@ from pyconsul_agent.ops.cluster.recovery.operation import RecoveryOperation
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from tests.sim import takeover_support
-from tests.sim.convergence.readers import Poll, PythonWatch, Watch
+from tests.sim.convergence.readers import BOUND_S, Poll, PythonWatch, Watch
 from tests.sim.convergence.writes import DEFAULT, NARROW
 
 SERVER_PORT = 8300
@@ -73,7 +73,9 @@ class Faults:
             node.flags["acl"] = node.flags["acl"] | {"default_policy": "allow"}
             node.start()
             await lab.calm()
-        self._restart_watchers(lambda reader: reader.token == NARROW)
+        # A watcher that restarts before its agent's cache has converged gets the old rows again, at the same index.
+        loop = asyncio.get_running_loop()
+        loop.call_later(BOUND_S - 1, self._restart_watchers, lambda reader: reader.token == NARROW)
 
     # --- processes ------------------------------------------------------------------------------------------------
 
