@@ -115,8 +115,9 @@ class Cache:
         subscriber: Subscriber | None = None,
         tokens: TokenResolver | None = None,
         budget: CacheBudget | None = None,
+        server_in_use: Callable[[], object] = lambda: None,
     ) -> None:
-        """Create an empty cache. `tokens` is None if ACLs are disabled."""
+        """Create an empty cache. `tokens` is None if ACLs are disabled. `server_in_use` gets the next stale read."""
         self._tokens = tokens
         self._caller = caller
         self._subscriber = subscriber
@@ -126,7 +127,9 @@ class Cache:
         self._table = CacheTable(limits, self._budget, self._log_overflow)
         self._overflow_log = OnceLog(clock.monotonic, log.warn, OVERFLOW_WARNING)
         self._slots: dict[bytes, FetchSlot] = {}
-        self._refresher = Refresher(caller, subscriber, self._table, clock, rng, log, on_evicted=self._remove_slots)
+        self._refresher = Refresher(
+            caller, subscriber, self._table, clock, rng, log, on_evicted=self._remove_slots, server_in_use=server_in_use
+        )
         self._closed = False
 
     def __len__(self) -> int:

@@ -116,7 +116,9 @@ class Refresher:
         log: Log,
         *,
         on_evicted: Callable[[list[CacheEntry]], None],
+        server_in_use: Callable[[], object],
     ) -> None:
+        self._server_in_use = server_in_use
         self._caller = caller
         self._subscriber = subscriber
         self._table = table
@@ -177,11 +179,15 @@ class Refresher:
 
         A query blocks only on an index that a server has just reported. After a subscription, an error or an early
         reply, the state may have been restored. A Consul server would then block although the rows have changed.
+
+        Any failed call can move the agent to another server between two queries. That server may have other rows at the
+        same index, because its `default_policy` differs. The first query there is short, so that it shows them soon.
         """
         entry = slot.entry
         index = 0
         should_subscribe = True
         reread_at = -math.inf
+        server = self._server_in_use()
         while not entry.gone:
             if should_subscribe and self._may_stream(slot):
                 await self._follow_subscriptions(slot)
@@ -190,6 +196,9 @@ class Refresher:
                     return
             had_error = entry.error is not None
             wait_s = self._call_wait_s(slot)
+            previous_server, server = server, self._server_in_use()
+            if server != previous_server:
+                wait_s = min(wait_s, REREAD_INTERVAL_S)
             started_at = self._clock.monotonic()
             reply_index = await self._fetch(slot, index, wait_s)
             elapsed_s = self._clock.monotonic() - started_at

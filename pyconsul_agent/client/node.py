@@ -244,6 +244,10 @@ class ClientNode(LanMember):
             reply: ReplyT = await self._streaming_client.retry_over_grpc(unknown, method, request)
             return reply
 
+    def first_server(self) -> ServerAddress | None:
+        """Return the server that gets the next stale read, for `agent.cache`."""
+        return self._router.first()
+
     def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
         """Open a subscription on a server, for `agent.cache`."""
         return self._streaming_client.subscribe(request)

@@ -683,6 +683,31 @@ async def test_leader_reads_in_flight_are_limited(cache, servers):
     assert {(await get_first_node(cache, service_name=f"s{number}"))[0] for number in range(50)} == {"n3"}
 
 
+def test_other_rows_at_the_same_index_are_noticed_after_a_move_between_two_queries():
+    first, second = Servers(), Servers()
+    second.padding = "visible under another default policy"
+
+    class Router:
+        server = first
+
+        async def call(self, method, request):
+            reply = await self.server.call(method, request)
+            self.server = second
+            return reply
+
+    async def move():
+        router = Router()
+        cache = Cache(router, Clock(), random.Random(3), SilentLog(), server_in_use=lambda: router.server)
+        await cache.get(caches.SERVICE_NODES, WEB)
+        await asyncio.sleep(3)
+        result = await cache.get(caches.SERVICE_NODES, WEB)
+        await cache.close()
+        return result.value.service_nodes[0].service_name
+
+    assert run(move()) == second.padding
+    assert [request.max_query_time for _, request in second.asked] == [duration(2.0), duration(600.0)]
+
+
 @scenario()
 async def test_early_reply_with_the_old_state_is_read_again(cache, servers):
     """That is how a Consul server ends a blocking query when it restores a snapshot."""
