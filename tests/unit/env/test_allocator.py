@@ -15,6 +15,7 @@ pytestmark = needs_proc
 PROGRAM = """#!{python} {options}
 import json, subprocess, sys
 from pathlib import Path
+sys.path.extend({search_path!r})  # this interpreter may have its packages only from PYTHONPATH
 from pyconsul_agent.env import allocator, memory
 
 allocator.read_memory_limit = lambda read: {limit_bytes}
@@ -36,7 +37,8 @@ print(json.dumps(dict(
 def run_agent(directory, limit_bytes, options, variables):
     (directory / "pyconsul_agent").symlink_to(ROOT / "pyconsul_agent")
     script = directory / "consul"
-    script.write_text(PROGRAM.format(python=sys.executable, options=options, limit_bytes=limit_bytes))
+    text = PROGRAM.format(python=sys.executable, options=options, limit_bytes=limit_bytes, search_path=sys.path)
+    script.write_text(text)
     script.chmod(0o755)
     return json.loads(subprocess.check_output([script, "agent"], env=variables))
 

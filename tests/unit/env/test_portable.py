@@ -30,7 +30,8 @@ with Agent(enable_script_checks=True, data_dir="data") as agent, Cluster(servers
 
 @pytest.mark.heavy
 def test_agents_run_without_linux_specific_features(tmp_path):
-    environment = {**os.environ, "PYTHONPATH": f"{ROOT}/tests/support/not_linux:{ROOT}"}
+    search_path = [f"{ROOT}/tests/support/not_linux", str(ROOT), os.environ.get("PYTHONPATH")]
+    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, search_path))}
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM], cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120
     )
