@@ -10,7 +10,7 @@ import asyncio
 import hashlib
 import itertools
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -115,7 +115,7 @@ class Cache:
         subscriber: Subscriber | None = None,
         tokens: TokenResolver | None = None,
         budget: CacheBudget | None = None,
-        server_in_use: Callable[[], object] = lambda: None,
+        server_in_use: Callable[[], Hashable] = lambda: None,
     ) -> None:
         """Create an empty cache. `tokens` is None if ACLs are disabled. `server_in_use` gets the next stale read."""
         self._tokens = tokens

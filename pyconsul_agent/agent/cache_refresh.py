@@ -13,7 +13,7 @@ import asyncio
 import math
 import random
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Hashable
 from contextlib import aclosing
 from functools import partial
 from typing import Any
@@ -116,7 +116,7 @@ class Refresher:
         log: Log,
         *,
         on_evicted: Callable[[list[CacheEntry]], None],
-        server_in_use: Callable[[], object],
+        server_in_use: Callable[[], Hashable],
     ) -> None:
         self._server_in_use = server_in_use
         self._caller = caller
@@ -181,13 +181,13 @@ class Refresher:
         reply, the state may have been restored. A Consul server would then block although the rows have changed.
 
         Any failed call can move the agent to another server between two queries. That server may have other rows at the
-        same index, because its `default_policy` differs. The first query there is short, so that it shows them soon.
+        same index, because its `default_policy` differs. So the first query at each server for an index is short.
         """
         entry = slot.entry
         index = 0
         should_subscribe = True
         reread_at = -math.inf
-        server = self._server_in_use()
+        confirming_servers: set[Hashable] = set()
         while not entry.gone:
             if should_subscribe and self._may_stream(slot):
                 await self._follow_subscriptions(slot)
@@ -196,8 +196,8 @@ class Refresher:
                     return
             had_error = entry.error is not None
             wait_s = self._call_wait_s(slot)
-            previous_server, server = server, self._server_in_use()
-            if server != previous_server:
+            server = self._server_in_use()
+            if index and server not in confirming_servers:
                 wait_s = min(wait_s, REREAD_INTERVAL_S)
             started_at = self._clock.monotonic()
             reply_index = await self._fetch(slot, index, wait_s)
@@ -205,6 +205,9 @@ class Refresher:
             if entry.gone:
                 return
             slot.fetches.notify()
+            if reply_index != index:
+                confirming_servers.clear()
+            confirming_servers.add(server)
             should_subscribe = entry.error is None and (had_error or index > 0)
             has_ended_early = 0 < index >= reply_index and elapsed_s < wait_s
             index = reply_index

@@ -708,6 +708,22 @@ def test_other_rows_at_the_same_index_are_noticed_after_a_move_between_two_queri
     assert [request.max_query_time for _, request in second.asked] == [duration(2.0), duration(600.0)]
 
 
+def test_constant_moves_between_servers_cost_one_query_for_each_server():
+    servers = Servers()
+
+    def server_in_use():
+        return len(servers.asked) % 3
+
+    async def move():
+        cache = Cache(servers, Clock(), random.Random(3), SilentLog(), server_in_use=server_in_use)
+        await cache.get(caches.SERVICE_NODES, WEB)
+        await asyncio.sleep(300)
+        await cache.close()
+
+    run(move())
+    assert [request.max_query_time for _, request in servers.asked] == [0, duration(2), duration(2), duration(600)]
+
+
 @scenario()
 async def test_early_reply_with_the_old_state_is_read_again(cache, servers):
     """That is how a Consul server ends a blocking query when it restores a snapshot."""
