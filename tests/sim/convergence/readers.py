@@ -158,12 +158,19 @@ class Watch(Reader):
                 continue
             if not index:  # a first read is not served from a subscription, and may be stale
                 timeline = Timeline(self)
-            timeline.add(response)
+            if not self._is_uncached_stale_read():
+                timeline.add(response)
             new_index = int(response.headers["x-consul-index"])
             if self.is_simple or new_index != index:
                 self.value = content(response)
             index = 0 if new_index < index and not self.is_simple else new_index
             await asyncio.sleep(handler_s)
+
+    def _is_uncached_stale_read(self):
+        """Such a read shows whatever its server has, and may go back in time. It must still converge."""
+        agent_streams = self.agent in self.lab.clients and self.agent.flags.get("use_streaming_backend", True)
+        is_streamed = agent_streams and self.subject.startswith(("/v1/health/service/", "/v1/health/connect/"))
+        return self.mode == "stale" and not is_streamed
 
 
 class SimpleWatch(Watch):

@@ -1,8 +1,8 @@
 """Every reader converges (I18 in docs/internals/reliability.md).
 
 A few seconds after the cluster is calm again, every way to read, at every agent, equals a consistent read at the leader
-with the same token. No cache or watcher goes back in time, except after a restore or a recovery. The seed chooses the
-cluster, the readers, the writes and the faults.
+with the same token. Only uncached stale reads go back in time, except after a restore or a recovery. The seed chooses
+the cluster, the readers, the writes and the faults.
 """
 
 import asyncio
