@@ -182,6 +182,7 @@ class Refresher:
 
         Any failed call can move the agent to another server between two queries. That server may have other rows at the
         same index, because its `default_policy` differs. So the first query at each server for an index is short.
+        During a long query, the other servers may restart with a new `default_policy`, so they must confirm it again.
         """
         entry = slot.entry
         index = 0
@@ -197,7 +198,8 @@ class Refresher:
             had_error = entry.error is not None
             wait_s = self._call_wait_s(slot)
             server = self._server_in_use()
-            if index and server not in confirming_servers:
+            needs_confirmation = index > 0 and server not in confirming_servers
+            if needs_confirmation:
                 wait_s = min(wait_s, REREAD_INTERVAL_S)
             started_at = self._clock.monotonic()
             reply_index = await self._fetch(slot, index, wait_s)
@@ -205,7 +207,7 @@ class Refresher:
             if entry.gone:
                 return
             slot.fetches.notify()
-            if reply_index != index:
+            if reply_index != index or not needs_confirmation:
                 confirming_servers.clear()
             confirming_servers.add(server)
             should_subscribe = entry.error is None and (had_error or index > 0)

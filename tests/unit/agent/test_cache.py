@@ -708,6 +708,32 @@ def test_other_rows_at_the_same_index_are_noticed_after_a_move_between_two_queri
     assert [request.max_query_time for _, request in second.asked] == [duration(2.0), duration(600.0)]
 
 
+def test_other_rows_are_noticed_at_a_server_that_restarted_during_a_query_at_another():
+    first, second = Servers(), Servers()
+
+    class Router:
+        server = first
+
+        async def call(self, method, request):
+            return await self.server.call(method, request)
+
+    async def move_away_and_back():
+        router = Router()
+        cache = Cache(router, Clock(), random.Random(3), SilentLog(), server_in_use=lambda: router.server)
+        await cache.get(caches.SERVICE_NODES, WEB)
+        await asyncio.sleep(300)
+        router.server = second
+        await asyncio.sleep(600)
+        first.padding = "visible under another default policy"
+        router.server = first
+        await asyncio.sleep(305)  # the query at the second server ends after 302 s
+        result = await cache.get(caches.SERVICE_NODES, WEB)
+        await cache.close()
+        return result.value.service_nodes[0].service_name
+
+    assert run(move_away_and_back()) == first.padding
+
+
 def test_constant_moves_between_servers_cost_one_query_for_each_server():
     servers = Servers()
 
