@@ -117,7 +117,10 @@ class Cache:
         budget: CacheBudget | None = None,
         server_in_use: Callable[[], Hashable] = lambda: None,
     ) -> None:
-        """Create an empty cache. `tokens` is None if ACLs are disabled. `server_in_use` gets the next stale read."""
+        """Create an empty cache.
+
+        `tokens` is None if ACLs are disabled. `server_in_use` returns the server that would get a stale read now.
+        """
         self._tokens = tokens
         self._caller = caller
         self._subscriber = subscriber
