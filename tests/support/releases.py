@@ -20,6 +20,7 @@ RELEASES = {
     "0.8.0": "9bcb8c6",
     "0.9.0": "44236ce",
     "0.10.0": "451a328",
+    "0.11.0": "c358b2c",
 }
 """The commit of each release. Add a release when the work on the next one starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
