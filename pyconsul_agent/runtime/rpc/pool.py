@@ -31,7 +31,7 @@ from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
 from pyconsul_agent.wire import msgpack, netrpc
-from pyconsul_agent.wire.netrpc import FirstByte
+from pyconsul_agent.wire.netrpc import BODY_BYTES_MAX, FirstByte
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")
@@ -140,6 +140,8 @@ class RPCPool:
 
         If `is_shared`, equal calls in the same loop iteration are sent as one.
         """
+        if len(body) > BODY_BYTES_MAX:  # the server would close the stream without a reason
+            raise RPCError(f"the request has {len(body)} bytes, and servers accept at most {BODY_BYTES_MAX}")
         session = self.open_session(server)
         if session is None:
             _, session = await self._connect([server])
