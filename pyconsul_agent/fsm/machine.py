@@ -14,7 +14,7 @@ from typing import Any, Protocol
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
-from pyconsul_agent.fsm.chunking import ChunkAssembler
+from pyconsul_agent.fsm.chunking import UNKNOWN_KEY, ChunkAssembler
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.record import fields
 from pyconsul_agent.state import dropped_data, kv
@@ -24,13 +24,14 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, TxnRequest
+from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES, is_checkpoint
 from pyconsul_agent.wire.msgpack import decode, encode, pack, unpack
 from pyconsul_agent.wire.raft import NOTE_CACHE_SIZE, ChunkInfo, decode_chunk_info, decode_journal_note
 
 DIGEST_BYTES = 16
-_LOG_VERIFIER = (bytes([CommandType.LOG_VERIFIER]), bytes([CommandType.LOG_VERIFIER | IGNORE_UNKNOWN]))
 DERIVED_TABLES = frozenset([GATEWAY_SERVICES, MESH_TOPOLOGY])
 """Tables that are derived from other tables."""
+_LOST_WRITE_ADVICE = "check the key's value, unless it has been written since"
 
 
 MeasureCommand = Callable[[int, str, str, float], None]
@@ -99,13 +100,16 @@ class StateMachine:
         if entry.type != EntryType.COMMAND:
             return None
         data = entry.data or b""
-        if data[:1] in _LOG_VERIFIER:
+        if is_checkpoint(data, entry.extensions):
             return None
         actor = ""
         key_to_forget = b""
         try:
             if entry.extensions:
                 info, actor, key_to_forget = _read_extensions(entry.extensions)
+                if data and data[0] in CHECKPOINT_TYPES and not info.is_marked:
+                    self._warn_of_lost_write(entry.index, info)
+                    return None
                 assembled_data = self._chunk_assembler.add(info, entry.term, data)
                 if assembled_data is None:
                     return None
@@ -158,6 +162,10 @@ class StateMachine:
             self._warn_of_findings()
         return result
 
+    def _warn_of_lost_write(self, index: int, info: ChunkInfo) -> None:
+        key = self._chunk_assembler.pending_keys().get(info.op_num, UNKNOWN_KEY)
+        self._warn(f"pyconsul 0.11.0 or earlier lost the write of {key} at index {index}: {_LOST_WRITE_ADVICE}")
+
     def _warn_of_findings(self) -> None:
         previous_findings, self._findings = self._findings, dropped_data.findings(self.store)
         for finding in self._findings:
@@ -184,6 +192,11 @@ class StateMachine:
             new_store.expiries.restart(self._now())
             self.store.restore(new_store)
             self._chunk_assembler = chunks
+            for key in chunks.pending_keys().values():
+                self._warn(
+                    f"the snapshot has an unfinished write of {key}, which pyconsul 0.11.0 or earlier may have lost: "
+                    + _LOST_WRITE_ADVICE
+                )
             self._warn_of_findings()
             self._on_restored()
 

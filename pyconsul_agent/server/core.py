@@ -104,6 +104,7 @@ def make_core(
         resolve=directory.dial_address,
         lives_at=directory.is_at_address,
         knows_pre_vote=directory.supports_pre_vote,
+        is_consul=directory.is_consul,
         fatal=on_fatal,
         policy=SnapshotPolicy(interval_s=config.snapshot_interval_s, threshold=config.snapshot_threshold),
         meter=meters.raft,

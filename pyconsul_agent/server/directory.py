@@ -28,9 +28,8 @@ class ServerDirectory:
         self._own_name = own_name
         self._lan: dict[str, ServerInfo] = {}
         self._wan: dict[str, list[ServerInfo]] = {}
-        self._last_addresses: dict[str, tuple[str, int]] = {}
-        """The address and port at which each server in this datacenter was last seen alive, by raft ID."""
-        self._pre_vote_capable: set[str] = set()
+        self._last_seen: dict[str, ServerInfo] = {}
+        """Each server in this datacenter as it was last seen alive, by raft ID. The most recent one comes last."""
         self.failed_server_responds: dict[ServerAddress, bool] = {}
         """Whether each of the `failed_remote_servers` responds on its server port. See `wan_probes`."""
 
@@ -43,14 +42,12 @@ class ServerDirectory:
             return None
         if kind in (MemberEventKind.JOIN, MemberEventKind.UPDATE):
             self._lan[info.name] = info
-            self._last_addresses[info.id] = info.address, info.port
-            has_pre_vote = Capability.PRE_VOTE in info.capabilities
-            (self._pre_vote_capable.add if has_pre_vote else self._pre_vote_capable.discard)(info.id)
+            self._last_seen.pop(info.id, None)
+            self._last_seen[info.id] = info
         else:
             self._lan.pop(info.name, None)
             if kind is MemberEventKind.REAP:
-                self._last_addresses.pop(info.id, None)
-                self._pre_vote_capable.discard(info.id)
+                self._last_seen.pop(info.id, None)
         return info
 
     def handle_wan_event(self, kind: MemberEventKind, member: Member) -> ServerInfo | None:
@@ -104,11 +101,19 @@ class ServerDirectory:
 
     def is_at_address(self, server_id: str, host: str, port: int) -> bool:
         """Return whether the server with that raft ID was last seen alive at this address."""
-        return self._last_addresses.get(server_id) == (host, port)
+        info = self._last_seen.get(server_id)
+        return info is not None and (info.address, info.port) == (host, port)
 
     def supports_pre_vote(self, server_id: str) -> bool:
         """Return whether the server with that raft ID supports pre-votes, based on its last known build."""
-        return server_id in self._pre_vote_capable
+        info = self._last_seen.get(server_id)
+        return info is not None and Capability.PRE_VOTE in info.capabilities
+
+    def is_consul(self, server_id: str, raft_address: str) -> bool | None:
+        """Return whether a server last ran HashiCorp's Consul, or None if it is unknown. Consul 1.10 sends no ID."""
+        at_address = (info for info in reversed(self._last_seen.values()) if rpc_address(info) == raft_address)
+        info = self._last_seen.get(server_id) or next(at_address, None)
+        return None if info is None else not info.is_ours
 
     @property
     def lan_servers(self) -> list[ServerInfo]:

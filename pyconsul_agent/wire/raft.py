@@ -312,7 +312,8 @@ class ChunkInfo(Record):
     | 2     | uint32 | chunk index, from 0                                 |
     | 3     | uint32 | number of chunks                                    |
     | 4     | bytes  | the command's extensions (read from the last chunk) |
-    | 1000  | bytes  | a pyconsul extension: see `encode_journal_note`             |
+    | 1000  | bytes  | a pyconsul extension: see `encode_journal_note`     |
+    | 1001  | bool   | a pyconsul extension: see `wire.entry_mark`         |
     """
 
     op_num: int
@@ -320,14 +321,16 @@ class ChunkInfo(Record):
     num_chunks: int
     next_extensions: bytes = b""
     note: bytes = b""
+    is_marked: bool = False
 
 
 _NOTE_FIELD = 1000
+_MARK_FIELD = 1001
 
 
 def encode_chunk_info(info: ChunkInfo) -> bytes:
     """Encode a ChunkInfo as protobuf, omitting zero fields."""
-    numbers = enumerate((info.op_num, info.sequence_num, info.num_chunks), start=1)
+    numbers = ((1, info.op_num), (2, info.sequence_num), (3, info.num_chunks), (_MARK_FIELD, int(info.is_marked)))
     bytes_fields = b"".join(
         bytes_field(*field) for field in ((4, info.next_extensions), (_NOTE_FIELD, info.note)) if field[1]
     )
@@ -337,9 +340,9 @@ def encode_chunk_info(info: ChunkInfo) -> bytes:
 def decode_chunk_info(data: bytes) -> ChunkInfo:
     """Decode a ChunkInfo, skipping unknown fields. Raises DecodeError."""
     values = {(number, kind): value for number, kind, value in parse_fields(data)}
-    op_num, sequence_num, num_chunks = (values.get((number, VARINT), 0) for number in (1, 2, 3))
+    op_num, sequence_num, num_chunks, mark = (values.get((number, VARINT), 0) for number in (1, 2, 3, _MARK_FIELD))
     next_extensions, note = (values.get((number, BYTES), b"") for number in (4, _NOTE_FIELD))
-    return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note)
+    return ChunkInfo(op_num, sequence_num & 0xFFFFFFFF, num_chunks & 0xFFFFFFFF, next_extensions, note, bool(mark))
 
 
 _NOTE_MAGIC = b"pyconsul-note-1"

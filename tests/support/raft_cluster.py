@@ -122,6 +122,7 @@ class Member:
         self.stopping = None
         self.net = None
         self.restore_s = 0.0
+        self.leader_is_consul = False
 
     async def main(self, env):
         self.machine = ListMachine()
@@ -138,6 +139,7 @@ class Member:
             rng=env.random,
             log=self.log,
             resolve=resolve,
+            is_consul=lambda server_id, address: self.leader_is_consul,
             fatal=self.fatal.append,
             policy=self.policy,
         )

@@ -19,6 +19,7 @@ from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import LogEntry, SnapshotMeta
 from pyconsul_agent.wire import msgpack, raft_wal
 from pyconsul_agent.wire.bolt import BoltFile, ReadAt
+from pyconsul_agent.wire.entry_mark import from_consul
 
 WAL_META_FILE = "wal-meta.db"
 NUMBER_BYTES = 8
@@ -61,7 +62,9 @@ class ConsulLog:
             if not term <= entry.term <= NUMBER_MAX or not 0 <= entry.type <= ENTRY_TYPE_MAX:
                 raise StorageError(f"{self.path} cannot be read: entry {entry.index} is damaged")
             index, term = entry.index, entry.term
-            yield entry
+            with _damage_errors(self.path):
+                marked_entry = from_consul(entry)
+            yield marked_entry
 
     def refuse_if_awaited(self) -> None:
         """Raise StorageError if another process has the log open, where the system can tell.

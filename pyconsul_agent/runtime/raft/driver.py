@@ -33,7 +33,7 @@ from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_or_raise
 from pyconsul_agent.runtime.raft.disk import Persister
-from pyconsul_agent.runtime.raft.incoming import IncomingConnections, ReplyCallback, request_kind
+from pyconsul_agent.runtime.raft.incoming import IncomingConnections, IsConsul, ReplyCallback, request_kind
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
 from pyconsul_agent.runtime.raft.peers import AddressCheck, Peers, close_writer
 from pyconsul_agent.runtime.raft.proposals import ProposalLimiter, appended_at, needs_chunking, split_command
@@ -89,6 +89,7 @@ class RaftNode(RaftStatus):
         fatal: Callable[[BaseException], None],
         lives_at: AddressCheck = lambda server_id, host, port: True,
         knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
+        is_consul: IsConsul = lambda server_id, address: False,
         policy: SnapshotPolicy = DEFAULT_POLICY,
         meter: RaftMeter | None = None,
     ) -> None:
@@ -125,6 +126,7 @@ class RaftNode(RaftStatus):
         self._incoming = IncomingConnections(
             submit=self._submit_request,
             identify=self._identify_server,
+            is_consul=is_consul,
             receive_snapshot=storage.receive_snapshot,
             peers=self._peers,
             log=log,

@@ -16,7 +16,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
 from pyconsul_agent.raft.types import Reply
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.runtime.raft.peers import (
     CONNECTION_ERRORS,
     READ_BYTES,
@@ -37,6 +37,7 @@ from pyconsul_agent.structs.raft import (
     Server,
     SnapshotMeta,
 )
+from pyconsul_agent.wire.entry_mark import from_consul
 from pyconsul_agent.wire.raft import RequestDecoder, decode_configuration, decode_peers, encode_reply
 
 MESSAGE_TIMEOUT_S = 30.0
@@ -53,6 +54,8 @@ More than one is allowed so that a new leader's transfer need not wait for a dea
 ReplyCallback = Callable[[Reply], None]
 Submit = Callable[[RaftRequest, SnapshotSink | None, ReplyCallback], None]
 """Passes a request to the core, whose Reply goes to the callback. The driver takes ownership of the sink."""
+IsConsul = Callable[[str, str], bool | None]
+"""Returns whether the server with this ID or address runs HashiCorp's Consul, or None if that is not known."""
 
 
 class _Peer(MutableRecord):
@@ -105,12 +108,14 @@ class IncomingConnections:
         *,
         submit: Submit,
         identify: Callable[[bytes, bytes], Server | None],
+        is_consul: IsConsul,
         receive_snapshot: Callable[[SnapshotMeta], SnapshotSink],
         peers: Peers,
         log: Log,
     ) -> None:
         self._submit = submit
         self._identify = identify
+        self._is_consul = is_consul
         self._receive_snapshot = receive_snapshot
         self._peers = peers
         self._log = log
@@ -134,11 +139,29 @@ class IncomingConnections:
         while True:
             request = await _next_request(reader, decoder)
             self._identify_peer(peer, request)
+            if not request.log_id and isinstance(request, AppendEntriesRequest) and request.entries:
+                request = self._as_applied_by_leader(request)
             if isinstance(request, InstallSnapshotRequest):
                 await self._handle_snapshot(reader, decoder, request, replies.reserve())
             else:
                 self._submit(request, None, replies.reserve())
             await replies.wait_for_room()
+
+    def _as_applied_by_leader(self, request: AppendEntriesRequest) -> AppendEntriesRequest:
+        """Mark the entries of a leader without a log ID if it is Consul, so that we apply them as it does.
+
+        Consul never sends an ID, but neither does pyconsul right after a migration. Only gossip can tell them apart.
+        If it cannot yet, this raises ConnectionLost, and the leader sends the entries again.
+        """
+        entries = tuple(map(from_consul, request.entries or ()))
+        if entries == request.entries:
+            return request
+        address = (request.addr or request.leader or b"").decode("utf-8", "replace")
+        is_consul = self._is_consul((request.id or b"").decode("utf-8", "replace"), address)
+        if is_consul is None:
+            self._log.warn("cannot accept entries until gossip knows the leader", leader=address)
+            raise ConnectionLost("the leader is unknown")
+        return replace(request, entries=entries) if is_consul else request
 
     def _identify_peer(self, peer: _Peer, request: RaftRequest) -> None:
         if peer.server is not None:

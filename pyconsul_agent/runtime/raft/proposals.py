@@ -9,13 +9,23 @@ from contextvars import ContextVar
 
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.errors import EnqueueTimeout
+from pyconsul_agent.errors import EnqueueTimeout, RaftError
+from pyconsul_agent.patterns import pattern
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.raft import ChunkInfo, encode_chunk_info, encode_journal_note, single_chunk_extensions
+from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES
+from pyconsul_agent.wire.raft import (
+    MESSAGE_BYTES_MAX,
+    ChunkInfo,
+    encode_chunk_info,
+    encode_journal_note,
+    single_chunk_extensions,
+)
 
 CHUNK_BYTES = 512 * 1024
 """A KVS command longer than this is split into chunks."""
+COMMAND_BYTES_MAX = MESSAGE_BYTES_MAX - 1024 * 1024
+"""The size of the largest command. Even as a single entry, it fits into one message to a follower."""
 ENQUEUE_TIMEOUT_S = 30.0
 PROPOSALS_MAX = 4096
 PROPOSAL_BYTES_MAX = 48 * 1024 * 1024
@@ -25,6 +35,7 @@ _JOURNALED_TYPES = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
 ) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
 """The command types that can produce journal rows."""
+_CHUNK_START = pattern(b"[^%b]" % CHECKPOINT_TYPES)
 _ATTRIBUTION: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
 
 
@@ -99,16 +110,31 @@ def needs_chunking(kind: int, data: bytes) -> bool:
 
 
 def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, bytes | None]]:
-    """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind."""
+    """Return (data, extensions) for each entry of a command. The first byte of `data` is the command's kind.
+
+    Raises RaftError if the command is too large to be replicated.
+    """
+    if len(data) > COMMAND_BYTES_MAX:
+        raise RaftError(f"the write has {len(data)} bytes, and servers can replicate at most {COMMAND_BYTES_MAX}")
     actor, key_to_erase = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
     if not key_to_erase and not needs_chunking(kind, data):
         return [(data, single_chunk_extensions(actor) if actor else None)]
-    count = -(-len(data) // CHUNK_BYTES)
-    notes = [b""] * (count - 1) + [encode_journal_note(actor, key_to_erase) if actor or key_to_erase else b""]
+    chunks = list(_cut(data))
+    notes = [b""] * (len(chunks) - 1) + [encode_journal_note(actor, key_to_erase) if actor or key_to_erase else b""]
     return [
-        (
-            data[position * CHUNK_BYTES : (position + 1) * CHUNK_BYTES],
-            encode_chunk_info(ChunkInfo(op_num, position, count, note=note)),
-        )
-        for position, note in enumerate(notes)
+        (chunk, encode_chunk_info(ChunkInfo(op_num, position, len(chunks), note=note)))
+        for position, (chunk, note) in enumerate(zip(chunks, notes, strict=True))
     ]
+
+
+def _cut(data: bytes) -> Iterator[bytes]:
+    """Yield chunks of `CHUNK_BYTES`, each extended until the next one does not start like a checkpoint.
+
+    Servers of 0.11.0 would skip such a chunk, even with the mark of `wire.entry_mark`.
+    """
+    start = 0
+    while start < len(data):
+        next_start = _CHUNK_START.search(data, start + CHUNK_BYTES)
+        end = next_start.start() if next_start else len(data)
+        yield data[start:end]
+        start = end

@@ -23,7 +23,7 @@ from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
-from tests.support.consul_logs import CANDIDATE, write_bolt_log, write_wal
+from tests.support.consul_logs import CANDIDATE, chunks_at_fixed_offsets, kv_command, write_bolt_log, write_wal
 from tests.support.memory_net import Recorder
 from tests.unit.cli.systemd_support import command
 
@@ -182,6 +182,18 @@ def test_entries_that_an_installed_snapshot_supersedes_are_left_out(raft, entrie
     write_bolt_log(raft, entries, TERM)
     assert migrate(raft)[0] == 0
     assert load(raft)[1:] == (5, expected)
+
+
+@BACKENDS
+def test_large_value_is_converted_whatever_its_chunks_start_with(raft, write_log):
+    value = b")" * 2**19
+    chunks = enumerate(chunks_at_fixed_offsets(kv_command(b"state", value)), 6)
+    write_log(raft, [replace(put(index), data=data, extensions=info) for index, (data, info) in chunks], TERM)
+    assert migrate(raft)[0] == 0
+    machine = StateMachine(Store(), lambda: 0.0)
+    for entry in load(raft)[2]:
+        machine.apply(entry)
+    assert machine.store.tables.kvs.get(b"state").value == value
 
 
 def test_times_in_the_newer_format_are_read(raft):

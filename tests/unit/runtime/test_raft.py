@@ -23,9 +23,17 @@ from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.sim.process import ProcessKilled
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.structs.raft import InstallSnapshotRequest, SnapshotMeta, Suffrage, TimeoutNowRequest
+from pyconsul_agent.structs.raft import (
+    AppendEntriesRequest,
+    InstallSnapshotRequest,
+    LogEntry,
+    SnapshotMeta,
+    Suffrage,
+    TimeoutNowRequest,
+)
 from pyconsul_agent.wire import msgpack
-from pyconsul_agent.wire.raft import ReplyDecoder, encode_request
+from pyconsul_agent.wire.raft import ReplyDecoder, decode_chunk_info, encode_request
+from tests.support.consul_logs import chunks_at_fixed_offsets, kv_command
 from tests.support.loops import run_async, run_sim
 from tests.support.raft_cluster import ListMachine, Member, Recorder, configuration, raft_config, simulate, until
 
@@ -302,6 +310,46 @@ def test_large_kv_command_is_chunked():
         assert second[0] == b"v"
 
     simulate(scenario, count=3)
+
+
+@pytest.mark.parametrize(
+    ("log_id", "is_consul", "marks"),
+    [
+        pytest.param(None, True, [False, True], id="Consul"),
+        pytest.param(None, False, [False, False], id="pyconsul right after a migration"),
+        pytest.param(b"id", True, [False, False], id="pyconsul that gossip still takes for Consul"),
+        pytest.param(None, None, [], id="a leader that gossip does not know"),
+    ],
+)
+def test_follower_marks_only_the_chunks_of_a_consul_leader(log_id, is_consul, marks):
+    chunks = chunks_at_fixed_offsets(kv_command(b"k", b")" * 2**19))
+    entries = tuple(
+        LogEntry(index=index, term=2, data=data, extensions=info) for index, (data, info) in enumerate(chunks, 1)
+    )
+    request = AppendEntriesRequest(
+        protocol_version=3, log_id=log_id, term=2, leader=b"10.0.0.9:8300", entries=entries, leader_commit_index=2
+    )
+
+    async def scenario(world):
+        follower = Member(world, 1)
+        follower.leader_is_consul = is_consul
+        await until(lambda: follower.node is not None)
+
+        async def send(node):
+            reader, writer = await open_stream(follower.net, "10.0.0.1", 8300)
+            writer.write(b"\x01" + encode_request(request))
+            reply = await reader.read(1000)
+            writer.close()
+            await writer.wait_closed()
+            return reply
+
+        assert bool(await follower.do(send)) == bool(marks)
+        await asyncio.sleep(0.5)
+        assert [decode_chunk_info(extensions).is_marked for _, extensions in follower.machine.items] == marks
+        follower.stopping.set()
+        await follower.process.wait()
+
+    run_sim(1, scenario)
 
 
 def test_failed_disk_is_fatal_and_nothing_is_acknowledged():

@@ -30,6 +30,7 @@ class Receiver:
         connections = IncomingConnections(
             submit=lambda request, sink, on_reply: self.submitted.append(request),
             identify=lambda server_id, address: None,
+            is_consul=lambda server_id, address: False,
             receive_snapshot=lambda meta: self.sink,
             peers=Mock(),
             log=Recorder(),
