@@ -13,6 +13,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.record import MutableRecord, Record, field, replace
+from pyconsul_agent.structs.base import is_identical
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import MAINTENANCE_TYPE
@@ -171,7 +172,7 @@ class LocalState:
         )
         # With tag override, the catalog's tags must be read again.
         if old_entry is not None and not service.enable_tag_override:
-            entry.in_sync = _is_in_catalog(old_entry, entry) and old_entry.service == service
+            entry.in_sync = _is_in_catalog(old_entry, entry) and is_identical(old_entry.service, service)
         self._notify(service.id)
 
     def prefer_local_tags(self) -> None:
@@ -184,7 +185,7 @@ class LocalState:
         entry = self.services.get(identity)
         if entry is None or entry.deleted:
             return
-        if entry.service.proxy != proxy:
+        if not is_identical(entry.service.proxy, proxy):
             entry.service = replace(entry.service, proxy=proxy)
             entry.in_sync = False
         self._notify(identity)
@@ -549,7 +550,7 @@ def _is_in_catalog(old_entry: ServiceEntry | CheckEntry, entry: ServiceEntry | C
 
 def same_service(local: NodeService, remote: NodeService) -> bool:
     """Compare two services for anti-entropy, ignoring indexes and treating nil as empty."""
-    return _normalize_service(local) == _normalize_service(remote)
+    return _normalize_service(local) == _normalize_service(remote) and is_identical(local.proxy, remote.proxy)
 
 
 def _normalize_service(service: NodeService) -> NodeService:

@@ -104,10 +104,12 @@ class StateMachine:
             return None
         actor = ""
         key_to_forget = b""
+        is_marked = False
         try:
             if entry.extensions:
                 info, actor, key_to_forget = _read_extensions(entry.extensions)
-                if data and data[0] in CHECKPOINT_TYPES and not info.is_marked:
+                is_marked = info.is_marked
+                if data and data[0] in CHECKPOINT_TYPES and not is_marked:
                     self._warn_of_lost_write(entry.index, info)
                     return None
                 assembled_data = self._chunk_assembler.add(info, entry.term, data)
@@ -120,9 +122,9 @@ class StateMachine:
             return error
         if self._observer is not None:
             self._observer.on_apply(entry, actor, key_to_forget)
-        return self._apply_command(entry.index, data)
+        return self._apply_command(entry.index, data, is_marked)
 
-    def _apply_command(self, index: int, data: bytes) -> object:
+    def _apply_command(self, index: int, data: bytes, is_marked: bool) -> object:
         kind = data[0]
         handler = commands.find_handler(kind)
         if handler is None:
@@ -150,6 +152,7 @@ class StateMachine:
                 return None
             handler = partial(commands.apply_decoded_kvs, request)
         txn = self.store.begin(index, started_at)
+        txn.is_marked = is_marked
         result = commands.run_command(txn, handler, body)
         if self._measure_command is not None:
             self._measure_command(kind & ~IGNORE_UNKNOWN, txn.op, txn.of, self._now() - started_at)

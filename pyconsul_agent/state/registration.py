@@ -12,7 +12,7 @@ from pyconsul_agent.state.keys import check_key, kind_index_name, node_prefix, s
 from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import fold
-from pyconsul_agent.structs.base import convert_struct, equal_ignoring_indexes
+from pyconsul_agent.structs.base import convert_struct, equal_ignoring_indexes, is_identical
 from pyconsul_agent.structs.catalog import Node, NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import RegisterRequest
@@ -147,7 +147,11 @@ def stored_form(service: NodeService) -> NodeService:
 def _is_registered(txn: Txn, node: str, service: NodeService) -> bool:
     """Return whether an identical instance is already stored. One without weights never matches."""
     existing = txn.tables.services.get(service_key(node, service.id))
-    return existing is not None and equal_ignoring_indexes(existing.service, service)
+    return existing is not None and _same_instance(txn, existing.service, service)
+
+
+def _same_instance(txn: Txn, service: NodeService, other: NodeService) -> bool:
+    return equal_ignoring_indexes(service, other) and (not txn.is_marked or is_identical(service.proxy, other.proxy))
 
 
 def put_service(txn: Txn, node: str, service: NodeService) -> None:
@@ -159,7 +163,7 @@ def put_service(txn: Txn, node: str, service: NodeService) -> None:
     key = service_key(node, service.id)
     existing = txn.tables.services.get(key)
     old_service = existing.service if existing is not None else None
-    if old_service is None or not equal_ignoring_indexes(old_service, row):
+    if old_service is None or not _same_instance(txn, old_service, row):
         owner = txn.tables.nodes.get(fold(node))
         if owner is None:
             raise RPCError("Missing node registration")

@@ -158,6 +158,7 @@ class Txn:
         "_undo_log",
         "has_unknown_data",
         "index",
+        "is_marked",
         "now",
         "of",
         "op",
@@ -177,6 +178,8 @@ class Txn:
         """The command's operation and object kind. Used only for metrics."""
         self.has_unknown_data = False
         """Whether the command contained data that only a later version understands."""
+        self.is_marked = False
+        """Whether the command's entry has the mark of `wire.entry_mark`, so that a change from 1 to true counts."""
         self.splits: tuple[str, ...] = ()
         """The ways in which Consul servers will diverge from pyconsul servers if this transaction commits."""
         self._undo_log: list[ReplacedRow] = []

@@ -35,13 +35,13 @@ Text from the wire that is not UTF-8 is carried by the `surrogateescape` error h
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import cache
 from importlib import import_module
 from operator import attrgetter
 from typing import Any, NewType, TypeVar, cast, dataclass_transform
 
-from pyconsul_agent.record import Field, Record, field, fields
+from pyconsul_agent.record import Field, Record, field, fields, is_record
 
 Duration = NewType("Duration", int)
 """A duration in whole nanoseconds, which is how Go's time.Duration is encoded."""
@@ -146,6 +146,28 @@ def equal_ignoring_indexes(record: ClassT, other: ClassT) -> bool:
     kind: Any = type(record)
     values = _field_values_getter(kind, "create_index", "modify_index")
     return bool(values(record) == values(other))
+
+
+def is_identical(value: object, other: object) -> bool:
+    """Return whether two values are equal, also in JSON. Python finds 1 equal to True, and 0 to False.
+
+    >>> is_identical({"tls": [1]}, {"tls": [1.0]}), is_identical({"tls": [1]}, {"tls": [True]})
+    (True, False)
+    """
+    return value == other and _has_same_booleans(value, other)
+
+
+def _has_same_booleans(value: Any, other: Any) -> bool:
+    """Return whether two equal values have booleans in the same places."""
+    if value is other:
+        return True
+    if isinstance(value, Mapping):
+        return all(_has_same_booleans(item, other[key]) for key, item in value.items())
+    if isinstance(value, list | tuple):
+        return all(map(_has_same_booleans, value, other))
+    if is_record(value):
+        return all(_has_same_booleans(getattr(value, each.name), getattr(other, each.name)) for each in fields(value))
+    return isinstance(value, bool) == isinstance(other, bool)
 
 
 CUSTOM_ENCODED_STRUCTS: set[type] = set()

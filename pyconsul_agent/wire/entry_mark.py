@@ -1,21 +1,26 @@
 """The mark of a Raft entry that is applied as Consul applies it (docs/internals/raft.md#marked-entries).
 
-Releases up to 0.11.0 skip a chunk that starts like a log verifier's checkpoint. An entry without the mark must always
-be applied that way: otherwise a replay would bring back a lost write, and undo the later writes that relied on its
-absence. So the correct rule holds only for marked entries. Consul and those releases ignore the mark.
+Releases up to 0.11.0 differ from Consul in two ways. They skip a chunk that starts like a log verifier's checkpoint,
+and they ignore a registration that only changes a free-form 1 to true. An entry without the mark must always be applied
+that way: otherwise a replay would bring back a lost write, and undo the later writes that relied on its absence. So the
+correct rules hold only for marked entries. Consul and those releases ignore the mark.
 """
 
 from __future__ import annotations
 
+from pyconsul_agent.patterns import pattern
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
-from pyconsul_agent.wire.raft import decode_chunk_info, encode_chunk_info
+from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info, encode_chunk_info
 
 CHECKPOINT_TYPES = bytes((CommandType.LOG_VERIFIER, CommandType.LOG_VERIFIER | IGNORE_UNKNOWN))
 """The bytes with which the data of a checkpoint can start."""
 _CHECKPOINT_MAGIC = 0xAFD1F9D60392A503.to_bytes(8, "little")
 """The start of a checkpoint's extensions. No valid protobuf message starts with it."""
+_REGISTRATION_TYPES = bytes((CommandType.REGISTER, CommandType.TXN))
+_FREE_FORM_MAP = pattern(rb"(?:\xa6Config|\xa9Arguments)[\x81-\x8f\xde\xdf]")
+"""A proxy's free-form field with a map that is not empty. Other data may match too, and the mark does it no harm."""
 
 
 def is_checkpoint(data: bytes, extensions: bytes | None) -> bool:
@@ -25,12 +30,17 @@ def is_checkpoint(data: bytes, extensions: bytes | None) -> bool:
 
 def needs_mark(data: bytes, extensions: bytes | None) -> bool:
     """Return whether the mark can change how a command's entry is applied."""
-    return bool(data) and data[0] in CHECKPOINT_TYPES and not is_checkpoint(data, extensions)
+    if not data:
+        return False
+    if data[0] in _REGISTRATION_TYPES:
+        return _FREE_FORM_MAP.search(data) is not None
+    return data[0] in CHECKPOINT_TYPES and not is_checkpoint(data, extensions)
 
 
 def with_mark(extensions: bytes | None) -> bytes:
     """Return an entry's extensions with the mark. Raises DecodeError."""
-    return encode_chunk_info(replace(decode_chunk_info(extensions or b""), is_marked=True))
+    info = decode_chunk_info(extensions) if extensions else ChunkInfo(op_num=0, sequence_num=0, num_chunks=1)
+    return encode_chunk_info(replace(info, is_marked=True))
 
 
 def from_consul(entry: LogEntry) -> LogEntry:

@@ -40,6 +40,7 @@ from pyconsul_agent.interfaces.http.config import decode_entry, entry_json
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.state.store import Store
+from pyconsul_agent.structs.base import is_identical
 from pyconsul_agent.structs.config_api_gateway import HIDDEN_KEY
 from pyconsul_agent.structs.config_kinds import ConfigEntry, Rights, permissions_for_kind
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -138,7 +139,7 @@ def is_same(document: Document, stored_entry: Document) -> bool:
     """Return whether writing a document would leave a stored entry unchanged."""
     if has_hidden_key(stored_entry):  # a certificate matches only one key, so comparing certificates is enough
         stored_entry = {**stored_entry, "PrivateKey": getattr(_parse_entry(document), "private_key", HIDDEN_KEY)}
-    return document == to_exported_form(stored_entry) or _comparable(document) == _comparable(stored_entry)
+    return is_identical(document, to_exported_form(stored_entry)) or _comparable(document) == _comparable(stored_entry)
 
 
 def _comparable(document: Document) -> bytes:

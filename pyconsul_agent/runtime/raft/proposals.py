@@ -13,7 +13,7 @@ from pyconsul_agent.errors import EnqueueTimeout, RaftError
 from pyconsul_agent.patterns import pattern
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES
+from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES, needs_mark, with_mark
 from pyconsul_agent.wire.raft import (
     MESSAGE_BYTES_MAX,
     ChunkInfo,
@@ -118,7 +118,8 @@ def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, byte
         raise RaftError(f"the write has {len(data)} bytes, and servers can replicate at most {COMMAND_BYTES_MAX}")
     actor, key_to_erase = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
     if not key_to_erase and not needs_chunking(kind, data):
-        return [(data, single_chunk_extensions(actor) if actor else None)]
+        extensions = single_chunk_extensions(actor) if actor else None
+        return [(data, with_mark(extensions) if needs_mark(data, extensions) else extensions)]
     chunks = list(_cut(data))
     notes = [b""] * (len(chunks) - 1) + [encode_journal_note(actor, key_to_erase) if actor or key_to_erase else b""]
     return [

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from pyconsul_agent.record import fields
+from pyconsul_agent.structs.base import is_identical
 from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
 from pyconsul_agent.wire import msgpack
@@ -104,7 +105,7 @@ def _changed_fields(old: Any, new: Any, skipped_fields: frozenset[str]) -> list[
             name
             and name not in skipped_fields
             and not field.metadata.get("json_hidden")
-            and (old_value or None) != (now or None)
+            and not is_identical(old_value or None, now or None)
         ):
             changes.append((name, old_value, now))
     return changes

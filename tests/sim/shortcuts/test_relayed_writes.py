@@ -32,7 +32,7 @@ def applied(site):
     commands = []
     with spy(StateMachine, "_apply_command") as calls:
         yield commands
-    for machine, _, data in (call.args for call in calls.call_args_list):
+    for machine, _, data, _ in (call.args for call in calls.call_args_list):
         if machine is site.leader.server.machine and data[0] == CommandType.KVS:
             commands.append(data)
 

@@ -73,10 +73,10 @@ async def put_effects(site, *parts):
     """The answer to a PUT but for its date, and the commands that the leader applied."""
     commands, real, line = [], StateMachine._apply_command, await site.line(site.leader)
 
-    def command(self, index, data):
+    def command(self, index, data, is_marked):
         if self is site.leader.server.machine and data[0] == CommandType.KVS:
             commands.append(data)
-        return real(self, index, data)
+        return real(self, index, data, is_marked)
 
     with patch.object(StateMachine, "_apply_command", command):
         answer = await put(line, *parts)

@@ -55,6 +55,16 @@ def test_apply_uses_dependency_order_and_export_round_trips(site, tmp_path):
     assert json.loads((tmp_path / "copy/policies/reader.meta.json").read_text()) == {"Datacenters": ["dc1"]}
 
 
+def test_change_from_1_to_true_is_applied(site):
+    for value in ("1", "true", "0", "false"):
+        site.write(
+            {"config/proxy.json": f'{{"Kind": "proxy-defaults", "Name": "global", "Config": {{"tls": {value}}}}}'}
+        )
+        assert "0 unchanged" in site.apply()[1]
+        assert f'"tls": {value}' in site.run("config", "read", "-kind=proxy-defaults", "-name=global")[1]
+        assert "1 unchanged" in site.apply()[1]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be"])
 def test_windows_encoded_documents_are_equivalent(site, encoding):
     site.write(SETTINGS)
