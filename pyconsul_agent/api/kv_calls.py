@@ -119,9 +119,12 @@ def _prefix_path(prefix: str) -> str:
 def is_url_safe_key(key: str) -> bool:
     """Return whether the key can be used in a `/v1/kv/` URL.
 
-    Keys that contain `//`, or a `.` or `..` segment, can only be accessed in transactions.
+    Keys that contain `//`, a `.` or `..` segment, or an unprintable character can only be accessed in transactions.
     """
-    return not isinstance(key, str) or not ("//" in f"/{key}" or {".", ".."} & set(key.split("/")))
+    if not isinstance(key, str):
+        return True
+    is_printable = key.encode(errors="ignore").decode().isprintable()  # agents accept bytes that are not UTF-8
+    return is_printable and not ("//" in f"/{key}" or {".", ".."} & set(key.split("/")))
 
 
 def read_any_key(key: str, options: ReadOptions) -> Call[Entry | None]:

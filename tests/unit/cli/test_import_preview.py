@@ -29,6 +29,8 @@ def imported():
         ("app/b", 1000, ""),
         ("app/b", 1001, "limits.kv_max_value_size is 1000"),
         ("app//b", 800, "limits.txn_max_req_len is 1000"),
+        ("app/a\x01b", 1, ""),
+        ("app/line\n\u2028", 1, ""),
         ("other", 1, "lacks key:write"),
         ("/app/b", 1, "must not begin with"),
     ],
