@@ -12,10 +12,11 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.commands.migrate import report_incompatibilities
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.errors import ConsulError, DecodeError, StorageError
+from pyconsul_agent.errors import ConsulError, DecodeError
 from pyconsul_agent.fsm.apply import Defect, UnknownCommand
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion, LogSummary
+from pyconsul_agent.runtime.raft.consul_log import damage_error
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.raft import LogEntry
 
@@ -91,6 +92,11 @@ def _print_summary(context: Context, summary: LogSummary) -> None:
     entries = f"{summary.last_index - summary.snapshot_index} entries of {summary.path}"
     source = f"the snapshot at index {summary.snapshot_index} and {entries}" if summary.snapshot_index else entries
     context.print_line(f"Replayed {source}, up to index {summary.last_index}. The term is {summary.term}.")
+    if summary.torn_index:
+        context.print_line(
+            f"Left out an incomplete write at the end of the log, where entry {summary.torn_index} would be. "
+            "A crash explains it, so it was never acknowledged."
+        )
 
 
 def _replay(machine: StateMachine, state: Iterable[bytes] | None, entries: Iterable[LogEntry]) -> None:
@@ -99,7 +105,7 @@ def _replay(machine: StateMachine, state: Iterable[bytes] | None, entries: Itera
         try:
             swap_state = machine.restore(state)
         except DecodeError as error:
-            raise StorageError(f"the newest snapshot cannot be loaded: {error}") from None
+            raise damage_error(f"the newest snapshot cannot be loaded: {error}") from None
         swap_state()
     for entry in entries:
         try:
@@ -108,7 +114,7 @@ def _replay(machine: StateMachine, state: Iterable[bytes] | None, entries: Itera
             result = error
         # Consul stops at a command that it cannot decode, so its state would differ from ours.
         if isinstance(result, DecodeError | Defect | UnknownCommand):
-            raise StorageError(f"entry {entry.index} is damaged or unsupported: {result}")
+            raise damage_error(f"entry {entry.index} is damaged or unsupported: {result}")
 
 
 DATA_DIR = Command(

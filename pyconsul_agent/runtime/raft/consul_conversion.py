@@ -24,8 +24,9 @@ from pyconsul_agent.errors import StorageError
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft import consul_marker, log_file
-from pyconsul_agent.runtime.raft.consul_log import ConsulLog, open_consul_log
+from pyconsul_agent.runtime.raft.consul_log import ConsulLog, damage_error, open_consul_log
 from pyconsul_agent.runtime.raft.consul_marker import BOLT_FILE, CONVERTED_FILE, WAL_DIRECTORY
+from pyconsul_agent.runtime.raft.file_access import FileAccess
 from pyconsul_agent.runtime.raft.hard_state_rows import write_hard_state
 from pyconsul_agent.runtime.raft.log_loading import CONFIGURATION_TYPES, entry_configuration, prepare_schema
 from pyconsul_agent.runtime.raft.snapshot_files import CHUNK_BYTES, list_snapshots, sync_directory, verify_snapshot
@@ -50,6 +51,8 @@ class LogSummary(Record):
     term: int
     snapshot_index: int
     last_index: int
+    torn_index: int
+    """The index at which the remains of a crash were left out, or 0."""
 
 
 class Conversion:
@@ -106,25 +109,25 @@ class Conversion:
         """Replay Consul's log at `path`, and change nothing."""
         with open_consul_log(path) as log:
             self._refuse_obstacles(path)
-            snapshot = self._newest_snapshot()
+            snapshot = self._newest_snapshot(log)
             return self._replay(log, snapshot, log.entries_after(snapshot), replay)
 
     def convert(self, path: str, replay: Replay) -> LogSummary:
         """Run the steps up to the commit point. An error before that leaves the directory as it was."""
         with open_consul_log(path) as log:
             self._refuse_obstacles(path)
-            owner = self._owner()
-            snapshot = self._newest_snapshot()
+            access = FileAccess.like(log.file_path)
+            snapshot = self._newest_snapshot(log)
             self._remove_temporary_files()
             try:
-                self._write_log(log.hard_state(), log.entries_after(snapshot), owner)
+                self._write_log(log.hard_state(), log.entries_after(snapshot), access)
                 with closing(log_file.SqliteLogReader(self._unfinished_log)) as reader:
                     summary = self._replay(log, snapshot, _stored_entries(reader, snapshot), replay)
-                self._keep_original(path, owner)
+                self._keep_original(path, access)
                 log.refuse_if_awaited()
                 os.rename(self._unfinished_log, self._converted)
                 sync_directory(self._raft)
-                consul_marker.write(self._raft, owner)
+                consul_marker.write(self._raft, access)
             except BaseException:
                 if not self.is_unfinished:
                     self._remove_temporary_files()
@@ -154,47 +157,46 @@ class Conversion:
         if os.path.ismount(path):
             raise StorageError(f"{path} is a mount point, which cannot be replaced: mount {self._raft} instead")
 
-    def _owner(self) -> os.stat_result | None:
-        """Return whom to give new files to, or None if they are this user's own."""
-        status = os.stat(self._raft)
-        if os.geteuid() == 0:
-            return status
-        if os.geteuid() != status.st_uid:
-            raise StorageError(f"{self._raft} belongs to uid {status.st_uid}: run this as that user, or as root")
-        return None
-
-    def _newest_snapshot(self) -> SnapshotMeta | None:
+    def _newest_snapshot(self, log: ConsulLog) -> SnapshotMeta | None:
         directory = os.path.join(self._raft, SNAPSHOTS)
         names = list_snapshots(directory) if os.path.exists(directory) else []
-        return verify_snapshot(directory, names[0]) if names else None
+        if not names:
+            return None
+        indexes = [int(name.split("-")[1]) for name in names]
+        if indexes[0] < max(indexes):  # the names are sorted by term
+            raise log.lower_terms_error()
+        try:
+            return verify_snapshot(directory, names[0])
+        except StorageError as error:
+            raise damage_error(error) from error
 
     def _replay(
         self, log: ConsulLog, snapshot: SnapshotMeta | None, entries: Iterable[LogEntry], replay: Replay
     ) -> LogSummary:
-        term = log.hard_state().term
         snapshot_index = last_index = snapshot.index if snapshot else 0
 
         def checked_entries() -> Iterator[LogEntry]:
             nonlocal last_index
             for entry in entries:
-                if entry.term > term:
-                    raise StorageError(f"{log.path} cannot be read: entry {entry.index} is ahead of the server's term")
                 if entry.type in CONFIGURATION_TYPES:
-                    entry_configuration(entry)
+                    try:
+                        entry_configuration(entry)
+                    except StorageError as error:
+                        raise damage_error(error) from error
                 last_index = entry.index
                 yield entry
 
         replay(None if snapshot is None else self._state_chunks(snapshot), checked_entries())
-        return LogSummary(log.path, term, snapshot_index, last_index)
+        return LogSummary(log.path, log.hard_state().term, snapshot_index, last_index, log.torn_index)
 
     def _state_chunks(self, snapshot: SnapshotMeta) -> Iterator[bytes]:
         with open(os.path.join(self._raft, SNAPSHOTS, snapshot.id, "state.bin"), "rb") as file:
             yield from iter(partial(file.read, CHUNK_BYTES), b"")
 
-    def _write_log(self, hard_state: HardState, entries: Iterable[LogEntry], owner: os.stat_result | None) -> None:
+    def _write_log(self, hard_state: HardState, entries: Iterable[LogEntry], access: FileAccess) -> None:
         path = self._unfinished_log
         os.close(os.open(path, os.O_CREAT | os.O_EXCL | os.O_RDWR, 0o600))
-        _give_to(path, owner)
+        access.grant(path)
         with log_file.storage_errors(f"write {path}"), closing(log_file.connect(path)) as writer:
             prepare_schema(writer, path)
             with log_file.transaction(writer):
@@ -208,12 +210,12 @@ class Conversion:
             if is_blocked:
                 raise StorageError(f"another program is using {path}")
 
-    def _keep_original(self, log_path: str, owner: os.stat_result | None) -> None:
+    def _keep_original(self, log_path: str, access: FileAccess) -> None:
         os.mkdir(self._unfinished_original, 0o700)
-        _give_to(self._unfinished_original, owner)
+        access.grant(self._unfinished_original)
         for name in (os.path.basename(log_path), *KEPT_NAMES):
             if os.path.exists(path := os.path.join(self._raft, name)):
-                _link_or_copy(path, os.path.join(self._unfinished_original, name), owner)
+                _link_or_copy(path, os.path.join(self._unfinished_original, name), access)
         sync_directory(self._unfinished_original)
         sync_directory(self._data_dir)
 
@@ -247,13 +249,13 @@ def _stored_entries(reader: log_file.SqliteLogReader, snapshot: SnapshotMeta | N
         index = entries[-1].index
 
 
-def _link_or_copy(source: str, target: str, owner: os.stat_result | None) -> None:
+def _link_or_copy(source: str, target: str, access: FileAccess) -> None:
     """Duplicate a file or a tree. Hard links take no space, and neither program changes these files afterwards."""
     if os.path.isdir(source):
         os.mkdir(target, 0o700)
-        _give_to(target, owner)
+        access.grant(target)
         for name in os.listdir(source):
-            _link_or_copy(os.path.join(source, name), os.path.join(target, name), owner)
+            _link_or_copy(os.path.join(source, name), os.path.join(target, name), access)
         sync_directory(target)
         return
     if os.path.islink(source):
@@ -265,16 +267,11 @@ def _link_or_copy(source: str, target: str, owner: os.stat_result | None) -> Non
             shutil.copyfileobj(source_file, target_file)
             target_file.flush()
             fsync(target_file.fileno())
-        _give_to(target, owner)
+        access.grant(target)
 
 
 def _open_privately(path: str, flags: int) -> int:
     return os.open(path, flags, 0o600)
-
-
-def _give_to(path: str, owner: os.stat_result | None) -> None:
-    if owner is not None:
-        os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
 def _remove(path: str) -> None:

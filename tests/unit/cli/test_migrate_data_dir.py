@@ -196,9 +196,27 @@ def test_large_value_is_converted_whatever_its_chunks_start_with(raft, write_log
     assert machine.store.tables.kvs.get(b"state").value == value
 
 
-def test_times_in_the_newer_format_are_read(raft):
-    write_bolt_log(raft, puts(2, 12), TERM, lambda time: msgpack.Timestamp(time.unix_seconds, time.nanoseconds))
-    assert migrate(raft)[0] == 0
+@BACKENDS
+@pytest.mark.parametrize("term", [2, TERM, 9], ids=["term below", "term equal", "term above"])
+def test_log_that_was_created_after_the_snapshot_is_refused_with_a_remedy(raft, write_log, term):
+    write_log(raft, puts(6, 12, term=2), term)
+    assert_refused(raft, "has lower terms than an earlier snapshot")
+    assert "move everything in raft/snapshots away" in migrate(raft)[1]
+
+
+def test_later_snapshot_with_a_lower_term_is_refused(raft):
+    write_bolt_log(raft, [], TERM)
+    (raft / "snapshots/2-9-1").mkdir()
+    assert_refused(raft, "has lower terms than an earlier snapshot")
+
+
+def test_torn_write_is_left_out_and_named(raft):
+    write_wal(raft, [*puts(2, 12), replace(put(13), data=b"x" * 2000)], TERM)
+    (path,) = raft.glob("wal/*1.wal")
+    path.write_bytes(path.read_bytes()[:1024].ljust(path.stat().st_size, b"\0"))
+    for flags in (("-dry-run",), ()):
+        code, output = migrate(raft, *flags)
+        assert code == 0 and "Left out an incomplete write at the end of the log, where entry 13" in output
     assert load(raft) == CONVERTED
 
 
@@ -208,6 +226,7 @@ def test_times_in_the_newer_format_are_read(raft):
         (puts(6, 7) + puts(10, 12), "entries 8 to 9 are missing"),
         (puts(7, 12), "entries 6 to 6 are missing"),
         ([put(6), put(7, term=2)], "entry 7 is damaged"),
+        ([put(5), put(6, term=2)], "entry 6 is damaged"),
         ([put(6, term=TERM + 1)], "ahead of the server's term"),
         ([replace(put(6), data=KVS_COMMAND + b"\xc1")], "entry 6 is damaged or unsupported"),
         ([replace(put(6), data=b"\x7f")], "unknown command type 127"),
@@ -223,11 +242,16 @@ def test_log_that_cannot_be_replayed_is_refused(raft, entries, text):
     ("pattern", "damage", "text"),
     [
         ("wal/wal-meta.db", lambda data: b"", "not a BoltDB file"),
-        ("wal/*0.wal", lambda data: data[:100] + b"?" + data[101:], "is damaged"),
+        ("wal/wal-meta.db", lambda data: data.replace(b"0001-01-01T", b"0001-01-01U"), "the last one is sealed"),
+        ("wal/wal-meta.db", lambda data: data.replace(b'"MaxIndex": 6', b'"MaxIndex": 4'), "does not end where"),
+        ("wal/wal-meta.db", lambda data: data.replace(b'm{"Next', b'l{"Next'), "does not list the segment"),
+        ("wal/*0.wal", lambda data: data.replace(b"key6", b"key?"), "is damaged"),
+        ("wal/*1.wal", lambda data: data.replace(b"key12", b"key1?"), "is damaged"),
+        ("wal/*1.wal", lambda data: data[:-1], "is shorter than its log says"),
         ("wal/*1.wal", lambda data: data[:100] + b"?" + data[101:], "is damaged"),
-        ("wal/*0.wal", None, "No such file"),
+        ("wal/*0.wal", None, "is missing"),
         ("wal/*1.wal", None, "is missing"),
-        ("snapshots/*/state.bin", lambda data: data[:-1], "is damaged"),
+        ("snapshots/*/state.bin", lambda data: data[:-1], "is damaged. Start Consul"),
     ],
 )
 def test_damaged_file_is_refused(raft, pattern, damage, text):
@@ -322,6 +346,18 @@ def test_files_keep_the_owner_of_the_directory(raft, monkeypatch, has_hard_links
     assert migrate(raft)[0] == 0
     assert {(path.stat().st_uid, path.stat().st_gid) for path in raft.parent.rglob("*")} == {(100, 1000)}
     assert contents(raft.parent / "raft.consul") == original
+
+
+@BACKENDS
+@pytest.mark.parametrize(("old_mode", "new_mode"), [(0o644, 0o600), (0o660, 0o660), (0o666, 0o666)])
+def test_those_who_could_write_consuls_log_can_write_ours_and_nobody_else_can_read_it(
+    raft, write_log, old_mode, new_mode
+):
+    write_log(raft, puts(2, 12), TERM)
+    next(raft.rglob("*.db")).chmod(old_mode)
+    assert migrate(raft)[0] == 0
+    assert [(raft / name).stat().st_mode & 0o777 for name in ("log.sqlite", "raft.db")] == [new_mode, new_mode]
+    assert (raft.parent / "raft.consul").stat().st_mode & 0o777 == {0o600: 0o700, 0o660: 0o770, 0o666: 0o777}[new_mode]
 
 
 def test_only_a_data_directory_is_accepted(raft):
