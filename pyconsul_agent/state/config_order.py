@@ -14,6 +14,7 @@ from pyconsul_agent.record import replace
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import config_kinds as kinds
+from pyconsul_agent.structs.base import is_identical
 from pyconsul_agent.structs.config_entry import MeshConfigEntry
 from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind, entry_name, related_services
 from pyconsul_agent.structs.config_routing import ServiceResolverConfigEntry
@@ -37,7 +38,7 @@ def entries_by_key(entries: Iterable[ConfigEntry]) -> Entries:
 
 def differences(local: Entries, remote: Entries) -> list[Write]:
     """Return the writes that make `local` equal to `remote`, in no particular order."""
-    upserts = [(UPSERT, entry) for key, entry in remote.items() if local.get(key) != entry]
+    upserts = [(UPSERT, entry) for key, entry in remote.items() if not is_identical(local.get(key), entry)]
     return upserts + [(DELETE, entry) for key, entry in local.items() if key not in remote]
 
 

@@ -193,8 +193,11 @@ class ACLReplication:
             await propose(self._proposer, *kind.delete(deleted_ids[offset : offset + FETCH_ROWS]))
         for key in deleted_ids:
             del local_rows[key]
+        # A hash joins a row's texts, so it stays the same if characters only move from one text to the next.
         ids_to_fetch = sorted(
-            key for key, row in remote_rows.items() if key not in local_rows or local_rows[key].hash != row.hash
+            key
+            for key, row in remote_rows.items()
+            if key not in local_rows or local_rows[key].hash != row.hash or 0 < after_index < row.modify_index
         )
         if kind is not TOKEN_KIND:
             for rows in _batches(_rows_with_name_conflicts(local_rows, remote_rows)):

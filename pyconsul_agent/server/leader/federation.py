@@ -30,7 +30,7 @@ from pyconsul_agent.state.schema import INDEX_TABLE
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods
-from pyconsul_agent.structs.base import equal_ignoring_indexes, to_go_time
+from pyconsul_agent.structs.base import equal_ignoring_indexes, is_identical, to_go_time
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.federation import FederationState, FederationStateRequest
 from pyconsul_agent.structs.health import CheckServiceNode
@@ -214,6 +214,7 @@ def _is_same_instance(instance: CheckServiceNode, other: CheckServiceNode) -> bo
     return (
         equal_ignoring_indexes(instance.node, other.node)
         and equal_ignoring_indexes(instance.service, other.service)
+        and is_identical(instance.service.proxy, other.service.proxy)
         and len(left_checks) == len(right_checks)
         and all(same_check(left, right) for left, right in zip(left_checks, right_checks, strict=True))
     )
