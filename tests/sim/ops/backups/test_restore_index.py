@@ -1,6 +1,8 @@
 """A restore raises the index of reads, so that every watcher notices it. One key and replicated lists keep theirs."""
 
 import asyncio
+import base64
+import json
 
 import pytest
 
@@ -109,7 +111,7 @@ def test_watchers_notice_a_restore_after_a_restart_and_do_not_spin():
         (entry,) = await server.ok(f"GET {KEY}")
         restore_index, _ = await read(server, TREE)
         assert entry["ModifyIndex"] < lost_index < restore_index
-        assert await read(server, TREE, lost_index) == (restore_index, 1)
+        assert await read(server, TREE, lost_index) == (entry["ModifyIndex"], 1)
         assert await read(server, TREE, entry["ModifyIndex"]) == (restore_index, 1)
         assert await read(server, TREE, restore_index) == (restore_index, 10)
         assert await read(server, KEY, lost_index) == (entry["ModifyIndex"], 1)
@@ -130,10 +132,37 @@ def test_watchers_notice_a_cluster_that_is_rebuilt_from_a_snapshot():
         server = takeover_support.restore(site, site.add(), archive)
         await takeover_support.wait_until_leader(site, server)
         api = API(site.env.net, server)
-        for path in (TREE, HEALTH):
+        index, waited_s = await read(api, HEALTH, lost_index, site.admin)
+        assert (index > lost_index, waited_s) == (True, 1)
+        for path in (KEY, TREE):
             index, waited_s = await read(api, path, lost_index, site.admin)
-            assert (index > lost_index, waited_s) == (True, 1)
-        index, waited_s = await read(api, KEY, lost_index, site.admin)
-        assert (index < lost_index, waited_s) == (True, 1)
+            assert (index < lost_index, waited_s) == (True, 1)
 
     enrollment_support.simulate(scenario)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("at_client", [False, True])
+def test_prefix_watcher_that_skips_old_rows_until_its_index_falls_gets_the_restored_values(at_client):
+    async def scenario(site):
+        server = await site.server()
+        api = await site.client(server) if at_client else server
+        archive, _ = await save_and_change(server)
+        values = []
+
+        async def watch():
+            index = 0
+            while True:
+                response = await api.ask(f"GET {TREE}&index={index}&wait=30s")
+                values.extend(row["Value"] for row in json.loads(response.body) if row["ModifyIndex"] > index)
+                new_index = int(response.headers["x-consul-index"])
+                index = 0 if new_index < index else new_index
+
+        watcher = asyncio.create_task(watch())
+        await asyncio.sleep(1)
+        await server.ok("PUT /v1/snapshot", archive)
+        await asyncio.sleep(5)
+        watcher.cancel()
+        assert [base64.b64decode(value) for value in values] == [b"2", b"1"]
+
+    simulate(scenario)
