@@ -99,7 +99,8 @@ class Plan(MutableRecord):
         is_first = not self._has_result
         previous_value = self._last_value
         last_index = self._index
-        if not is_first and index == last_index:
+        # A prefix is back at its old index when a deletion's tombstone is gone, so only its rows show that change.
+        if not is_first and index == last_index and self.kind != "keyprefix":
             return None
         if self.kind == "event":
             # An event index is not a counter but is derived from the last event's ID, so it stays valid after a
@@ -202,7 +203,7 @@ def _key_path(params: _ParameterReader, query: Query) -> str:
     key = params.text("key")
     if not key:
         raise InvalidWatchError("Must specify a single key to watch")
-    return f"/v1/kv/{key}"
+    return f"/v1/kv/{key.removeprefix('/')}"
 
 
 def _keyprefix_path(params: _ParameterReader, query: Query) -> str:
@@ -210,7 +211,7 @@ def _keyprefix_path(params: _ParameterReader, query: Query) -> str:
     if not prefix:
         raise InvalidWatchError("Must specify a single prefix to watch")
     query["recurse"] = ""
-    return f"/v1/kv/{prefix}"
+    return f"/v1/kv/{prefix.removeprefix('/')}"
 
 
 def _services_path(params: _ParameterReader, query: Query) -> str:

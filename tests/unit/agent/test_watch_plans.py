@@ -20,6 +20,8 @@ def body(value):
     [
         ({"type": "key", "key": "a/b"}, "/v1/kv/a/b", {}),
         ({"type": "keyprefix", "prefix": "a/", "stale": True}, "/v1/kv/a/", {"recurse": "", "stale": ""}),
+        ({"type": "key", "key": "/a/b"}, "/v1/kv/a/b", {}),
+        ({"type": "keyprefix", "prefix": "/"}, "/v1/kv/", {"recurse": ""}),
         ({"type": "services", "datacenter": "dc2"}, "/v1/catalog/services", {"dc": "dc2"}),
         ({"type": "nodes", "filter": "Node == a"}, "/v1/catalog/nodes", {"filter": "Node == a"}),
         (
@@ -205,3 +207,11 @@ def test_shell_handler_receives_index():
     assert handler.headers(HTTP("u", headers=(("A", "b"),)), WatchUpdate(None, 7)) == [
         ("Content-Type", "application/json"), ("X-Consul-Index", "7"), ("A", "b"),
     ]  # fmt: skip
+
+
+def test_prefix_watch_notices_a_deletion_whose_tombstone_is_gone():
+    plan = parse({"type": "keyprefix", "prefix": "app/"})
+    rows = [{"Key": "app/password", "ModifyIndex": 5}, {"Key": "app/port", "ModifyIndex": 6}]
+    assert plan.handle_response(200, 6, body(rows)) is not None
+    assert plan.handle_response(200, 6, body(rows)) is None
+    assert [row["Key"] for row in plan.handle_response(200, 6, body(rows[1:])).value] == ["app/port"]
