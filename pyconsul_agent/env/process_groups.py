@@ -13,23 +13,23 @@ def kill_group(pid: int) -> None:
         os.killpg(pid, signal.SIGKILL)
 
 
-def has_live_members(group_id: int) -> bool:
-    """Return whether a process still runs in a group whose leader has been reaped.
+def has_live_members(leader_id: int) -> bool:
+    """Return whether a process still runs in the group or the session of a leader that has been reaped.
 
-    Zombies do not count, because a container's first process may never reap them. Without /proc, they do.
+    The session also has the groups that programs such as `timeout` create. Zombies do not count, because a container's
+    first process may never reap them. Without /proc, they do.
     """
+    if _session_and_group(leader_id):  # the kernel reuses the leader's ID only after its session and group have ended
+        return False
+    if members := [pid for pid in _visible_processes() if leader_id in _session_and_group(pid)]:
+        return not all(_has_exited(pid) for pid in members)
     try:
-        os.killpg(group_id, 0)
+        os.killpg(leader_id, 0)  # /proc may be missing, or hide the processes of other users
     except ProcessLookupError:
         return False
     except PermissionError:
         pass  # the members belong to another user
-    if _group_of(group_id) is not None:  # the kernel reuses the leader's ID only after its group has ended
-        return False
-    members = [pid for pid in _visible_processes() if _group_of(pid) == group_id]
-    if not members:  # /proc is missing, or hides the processes of other users
-        return True
-    return not all(_has_exited(pid) for pid in members)
+    return True
 
 
 def _visible_processes() -> list[int]:
@@ -39,11 +39,11 @@ def _visible_processes() -> list[int]:
         return []
 
 
-def _group_of(pid: int) -> int | None:
+def _session_and_group(pid: int) -> tuple[int, ...]:
     try:
-        return os.getpgid(pid)
+        return os.getsid(pid), os.getpgid(pid)
     except OSError:
-        return None
+        return ()
 
 
 def _has_exited(pid: int) -> bool:

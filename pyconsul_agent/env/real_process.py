@@ -13,6 +13,7 @@ import os
 import shutil
 import subprocess
 import sys
+import weakref
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.env.base import KillCallback, ProcessResult
@@ -66,7 +67,7 @@ class _Child:
         self._timer: asyncio.TimerHandle | None = None
         self._poll: asyncio.TimerHandle | None = None
         self._open = True
-        self._has_group_ended = False
+        self._has_group_ended = self._is_watched = self._is_closed = False
         self._output_fd = output_fd
         os.set_blocking(self._output_fd, False)
         self._loop.add_reader(self._output_fd, self._on_readable)
@@ -154,10 +155,19 @@ class _Child:
             self._pidfd = -1
 
     def is_alive(self) -> bool:
-        """Return whether the child, or another process of its group, is still running."""
+        """Return whether the child is still running, or its output is open while a process of its session is.
+
+        compat: as in Consul, a survivor that has closed the output does not count.
+        """
+        if self._is_closed and self._open:
+            self._discard_output()
         if self.exited.done() and not self._has_group_ended:
-            self._has_group_ended = not has_live_members(self._popen.pid)
+            self._has_group_ended = not self._open or not has_live_members(self._popen.pid)
         return not self._has_group_ended
+
+    def _discard_output(self) -> None:
+        with contextlib.suppress(BlockingIOError):
+            self._open = bool(os.read(self._output_fd, BURST_BYTES_MAX))
 
     async def kill(self, on_kill: KillCallback | None) -> bool:
         """Kill the child's group. Return True if the child was running, and it or its group has survived."""
@@ -167,6 +177,7 @@ class _Child:
             self._reap_if_exited()
             return False
         if on_kill is not None:
+            self._is_watched = True
             on_kill(self.is_alive)
         deadline = self._loop.time() + KILL_WAIT_S
         await asyncio.wait([self.exited], timeout=KILL_WAIT_S)
@@ -177,12 +188,20 @@ class _Child:
         return False
 
     def close(self) -> None:
-        """Close the child's pipes. A child that is still running is reaped when it exits."""
+        """Close the child's pipes. A child that is still running is reaped when it exits.
+
+        The output of a survivor stays open while the receiver of `on_kill` keeps `is_alive`, which reads it.
+        """
         if self._timer is not None:
             self._timer.cancel()
         self._close_stdin()
         self._loop.remove_reader(self._output_fd)
-        os.close(self._output_fd)
+        self._is_closed = True
+        if self._is_watched and self.is_alive():
+            weakref.finalize(self, os.close, self._output_fd)
+        else:
+            self._open = False
+            os.close(self._output_fd)
 
 
 class _StderrCapture:

@@ -85,21 +85,48 @@ def test_surviving_python_check_times_out(spared_groups):
     run_async(scenario())
 
 
-@needs_proc
-def test_surviving_descendant_blocks_the_next_run_even_without_the_output(spared_groups, monkeypatch, tmp_path):
+@pytest.fixture
+def spared_descendants(spared_groups, monkeypatch):
     def kill_only_leader(group):
         spared_groups.append(group)
         os.kill(group, signal.SIGKILL)
 
     monkeypatch.setattr(real_process, "kill_group", kill_only_leader)
-    script = f"sleep 600 >/dev/null 2>&1 & echo $! > {tmp_path}/pid; wait"
+    return spared_groups
+
+
+@needs_proc
+def test_surviving_descendant_blocks_the_next_run_only_while_the_output_is_open(spared_descendants, tmp_path):
+    pid_file = tmp_path / "pid"
+    silent_survivor = "sleep 600 >/dev/null 2>&1"
+    arguments = ("sh", "-c", f"test -e {pid_file} && exit; {silent_survivor} & sleep 600 & echo $! > {pid_file}; wait")
 
     async def scenario():
-        probe = probe_of(make_tools(real_env()), script_args=("sh", "-c", script))
-        result, _ = await run_once_started(probe, tmp_path / "pid")
+        tools = make_tools(real_env())
+        probe = probe_of(tools, script_args=arguments)
+        result, pid = await run_once_started(probe, pid_file)
         assert [result, await probe()] == [SURVIVED, SURVIVED]
-        (group,) = spared_groups
-        await end_group(group)
+        os.kill(pid, signal.SIGKILL)
+        await eventually(lambda: not is_running(pid), "the process with the output has ended")
+        assert (await probe_of(tools, script_args=arguments, timeout_s=60)()).status == "passing"
+        assert process_groups.has_live_members(*spared_descendants)
+
+    run_async(scenario())
+
+
+@needs_proc
+def test_program_in_a_group_of_its_own_does_not_pile_up(tmp_path):
+    pid_file = tmp_path / "pid"
+    script = f"timeout 600 sh -c 'echo $$ >> {pid_file}; exec sleep 600' || exit 2"
+
+    async def scenario():
+        tools = make_tools(real_env())
+        probe = probe_of(tools, script_args=("sh", "-c", script))
+        result, pid = await run_once_started(probe, pid_file)
+        try:
+            assert [result, await probe(), pid_file.read_text()] == [SURVIVED, SURVIVED, f"{pid}\n"]
+        finally:
+            os.killpg(os.getpgid(pid), signal.SIGKILL)
 
     run_async(scenario())
 
