@@ -114,6 +114,10 @@ class OwnTokens:
         """The secrets set at runtime, including empty ones, keyed by the names in the module's table."""
         return self._runtime_secrets
 
+    def hidden_kinds(self) -> list[str]:
+        """Return the kinds whose configured secret has no effect, because a different one was set at runtime."""
+        return [kind for kind, secret in self._configured_secrets.items() if secret and self._secret(kind) != secret]
+
     def watch(self, on_change: Callable[[], None]) -> None:
         """Register a callback that is invoked whenever the secrets change."""
         self._watchers.append(on_change)
