@@ -24,8 +24,8 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.env.cache_budget import MIB, CacheBudget
 from pyconsul_agent.env.defects import log_failure
 from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout_at
-from pyconsul_agent.errors import ConsulError, RPCError, TokenNotFound
+from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
+from pyconsul_agent.errors import ConsulError, Refused, RPCError, TokenNotFound, UnknownQuery
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import (
@@ -53,6 +53,9 @@ from pyconsul_agent.wire.msgpack import encode
 
 PREFETCH_RETRY_S = (0.1, 60.0)
 """The initial and maximum delay between prefetch attempts."""
+RECENT_S = 1.0
+FETCH_PATIENCE_S = 0.5
+"""For `get_latest`: the age at which a reply is fetched again, and how long a caller waits for that."""
 OVERFLOW_WARNING = (
     "The cache for ?cached and DNS is full, and evicts entries that are in use. "
     "They will be unavailable while the servers are unreachable"
@@ -210,6 +213,25 @@ class Cache:
             )
         except PermissionRevoked:
             return await self._get_with_new_rights(kind, request, key, deadline)
+
+    async def get_latest(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> ReplyT:
+        """Return a recent reply of a kind that is not refreshed, or the last one while the servers cannot give one.
+
+        The caller waits only briefly for a new reply, and not at all once a fetch has failed. The fetch goes on.
+        """
+        cached = await self.get(kind, request)
+        slot = self._slots.get(cache_key(kind, request))
+        if slot is None or cached.age_s <= RECENT_S:
+            return cached.value
+        try:
+            async with timeout(0 if _is_outage(slot.entry.error) else FETCH_PATIENCE_S):
+                return (await self.get(kind, replace(request, must_revalidate=True))).value
+        except TimeoutError:
+            return cached.value
+        except ConsulError as error:
+            if _is_outage(error):
+                return cached.value
+            raise
 
     async def _get_with_new_rights(
         self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, deadline: float
@@ -388,3 +410,8 @@ def cache_key(kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
         # As in Consul, ignore the request's origin. Otherwise each DNS client would get its own entries.
         key_request = replace(key_request, source=QuerySource(node=key_request.source.node), agent=QuerySource())
     return hashlib.blake2b(encode((kind.name, encode(key_request))), digest_size=16).digest()
+
+
+def _is_outage(error: ConsulError | None) -> bool:
+    """Return whether an error is anything but the servers' verdict on a request."""
+    return error is not None and not isinstance(error, Refused | UnknownQuery)

@@ -116,7 +116,7 @@ def test_cached_names_resolve_without_servers():
         assert (await setup.ask("other.service.consul.")).rcode == dns.SERVFAIL
 
 
-@pytest.mark.parametrize(("max_age_s", "calls"), [(0.0, 1), (5.0, 2)])
+@pytest.mark.parametrize(("max_age_s", "calls"), [(0.0, 2), (5.0, 2), (60.0, 1)])
 def test_prepared_query_reruns_after_cache_max_age(max_age_s, calls):
     @scenario(replace(CACHING, cache_max_age_s=max_age_s))
     async def _(setup, servers):
