@@ -52,6 +52,11 @@ def key_expiries(prefix: str = "") -> Call[list[Document]]:
     return read_call("/v1/kv-expiry/" + (prefix and quote_name(prefix)), parse_documents, {}, {"recurse": True})
 
 
+def own_token() -> Call[Document]:
+    """Build a call that reads the request's own token."""
+    return read_call("/v1/acl/token/self", parse_document, {})
+
+
 def key_transaction(operations: Sequence[Document]) -> Call[Document]:
     """Build a call that applies KV operations in one transaction."""
     return write_call("PUT", "/v1/txn", parse_document, {}, [{"KV": operation} for operation in operations])

@@ -181,7 +181,7 @@ COMMANDS: dict[str, Entry] = {
         "Interact with the key-value store", group_usage=_SUBCOMMAND_USAGE, help="Reads and writes the key-value store."
     ),
     "kv delete": Entry("Removes data from the KV store", "kv:DELETE"),
-    "kv export": Entry("Exports a tree from the KV store as JSON", "kv:EXPORT"),
+    "kv export": Entry("Exports a tree from the KV store as JSON", "kv_export:EXPORT"),
     "kv forget": Entry("Erases the earlier values of a key from all journals", "history:KV_FORGET"),
     "kv get": Entry("Retrieves or lists data from the KV store", "kv:GET"),
     "kv history": Entry("Shows the versions of a key", "history:KV_HISTORY"),

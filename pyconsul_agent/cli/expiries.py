@@ -9,14 +9,19 @@ from pyconsul_agent.cli.http_api import API, APIError
 
 
 def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
-    """Return the names of the keys under these prefixes that expire.
+    """Return the names of the keys under these prefixes that expire."""
+    return set(remaining_times(api, prefixes))
+
+
+def remaining_times(api: API, prefixes: Sequence[str]) -> dict[str, str]:
+    """Return the time that each expiring key under these prefixes has left, as a Go duration.
 
     The result is empty if the agent or the leader does not support expiry.
     """
     calls = (command_calls.key_expiries(prefix) for prefix in prefixes)
     try:
-        return {row["Key"] for read in calls for row in api.json(read)}
+        return {row["Key"]: row["Remaining"] for read in calls for row in api.json(read)}
     except APIError as error:
         if error.status in (404, 501):
-            return set()
+            return {}
         raise

@@ -158,7 +158,11 @@ ANSWERS = {
     "kv-get-recurse-none": [("GET", "/v1/kv/zzz?recurse=", 404, b"")],
     "kv-get-dc": [("GET", "/v1/kv/app/name?dc=nodc", 500, b"No path to datacenter"), REFERENCE_VERSION],
     "namespace-oss": [("GET", "/v1/kv/w/name?ns=x", 400, b"Invalid query parameter"), REFERENCE_VERSION],
-    "kv-export-none": [("GET", "/v1/kv/zzz?recurse=", 404, b"")],
+    "kv-export-none": [
+        ("GET", "/v1/kv-expiry/zzz?recurse=", 404, b""),
+        ("GET", "/v1/kv/zzz?recurse=", 404, b""),
+        ("POST", "/v1/internal/acl/authorize", 401, b""),
+    ],
     "kv-delete": [("DELETE", "/v1/kv/imp/a", 200, b"true")],
     "kv-delete-recurse": [("DELETE", "/v1/kv/imp/?recurse=", 200, b"true")],
     "kv-delete-recurse-all-noarg": [("DELETE", "/v1/kv/?recurse=", 200, b"true")],
@@ -308,7 +312,8 @@ def test_kv_get_prints_binary_value_unchanged():
 def test_kv_export_matches_consul_json():
     run = case("kv", "kv-export-all")
     tree = [kv(e["key"], base64.b64decode(e["value"]).decode(), Flags=e["flags"]) for e in json.loads(run["stdout"])]
-    with server(lambda method, target, *_: (200, tree) if target.startswith("/v1/kv/") else (404, b"")) as address:
+    others = {"GET": (404, b""), "POST": (401, b"ACL support disabled")}
+    with server(lambda method, target, *_: (200, tree) if target.startswith("/v1/kv/") else others[method]) as address:
         assert_same(run, replay(run, address), address)
 
 

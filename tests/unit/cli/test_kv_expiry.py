@@ -1,5 +1,6 @@
 """`kv put -expire-after` and the Python client never write a permanent key instead."""
 
+import json
 from datetime import timedelta
 
 import pytest
@@ -29,33 +30,57 @@ def test_cli_and_client_set_expiry():
         assert agent.client.kv.get("d") is None
 
 
-def test_export_warns_that_it_omits_expiries():
+@pytest.mark.parametrize("from_backup", [False, True])
+def test_export_and_import_keep_the_expiry(from_backup, tmp_path):
     with sync.Agent() as agent:
-        agent.client.kv.put("app/debug", "on", expire_after="1h")
-        agent.client.kv.put("app/name", "shop")
-        code, out, err = consul(str(agent.http), "kv", "export", "app/")
-        assert (code, out.count('"key"')) == (0, 2)
-        assert 'omits the expiry of 1 of its keys, such as "app/debug"' in err
-        assert consul(str(agent.http), "kv", "export", "app/name")[2] == ""
+        kv = agent.client.kv
+        kv.put("app/debug", "on", expire_after="1h")
+        kv.put("app/name", "shop")
+        assert consul(str(agent.http), "snapshot", "save", str(tmp_path / "a.snap"))[0] == 0
+        flags = [f"-backup={tmp_path}/a.snap"] * from_backup
+        code, export, err = consul(str(agent.http), "kv", "export", *flags, "app/")
+        assert (code, err, ["expire_after" in row for row in json.loads(export)]) == (0, "", [True, False])
+        for prefix in ("", "copy/"):
+            assert consul(str(agent.http), "kv", "import", f"-prefix={prefix}", export)[::2] == (0, "")
+            assert timedelta(minutes=55) < kv.expiry(f"{prefix}app/debug").expire_after <= timedelta(hours=1)
+            assert kv.expiry(f"{prefix}app/name") is None
 
 
-def test_export_from_a_backup_warns_that_it_omits_expiries(tmp_path):
-    path = tmp_path / "backup.snap"
+def test_key_that_expires_during_an_export_does_not_become_permanent():
+    expiries = [[], [{"Key": "a", "Remaining": "3ms"}]]
+
+    def answer(method, target, *_):
+        if target.startswith("/v1/kv-expiry/"):
+            return 200, expiries.pop()
+        return (200, [{"Key": "a", "Flags": 0, "Value": None}]) if method == "GET" else (401, b"")
+
+    export = run_command(["kv", "export"], answer)[1]
     with sync.Agent() as agent:
-        agent.client.kv.put("app/debug", "on", expire_after="1h")
-        agent.client.kv.put("app/name", "shop")
-        assert consul(str(agent.http), "snapshot", "save", str(path))[0] == 0
-        code, out, err = consul(str(agent.http), "kv", "export", f"-backup={path}", "app/")
-        assert (code, out) == consul(str(agent.http), "kv", "export", "app/")[:2]
-        assert 'omits the expiry of 1 of its keys, such as "app/debug"' in err
-        assert consul(str(agent.http), "kv", "export", f"-backup={path}", "app/name")[2] == ""
+        assert consul(str(agent.http), "kv", "import", "-dry-run", export)[1].count("Expiry: 3ms") == 1
+        agent.client.kv.put("a", "", expire_after="1h")
+        assert consul(str(agent.http), "kv", "import", export)[::2] == (0, "")
+        expiry = agent.client.kv.expiry("a")
+        assert agent.client.kv.get("a") is None if expiry is None else expiry.expire_after == timedelta(seconds=1)
+
+
+@pytest.mark.parametrize(("key", "after"), [("a", "soon"), ("a", "-1s"), ("a//b", "1h")])
+def test_import_with_an_impossible_expiry_writes_nothing(key, after):
+    export = json.dumps([{"key": "first", "value": ""}, {"key": key, "value": "", "expire_after": after}])
+    code, _, _, requests = run_command(["kv", "import", export], agent_without_expiry)
+    assert (code, requests) == (1, [])
+
+
+def test_import_of_an_expiring_key_fails_at_an_agent_without_expiry():
+    code, _, err, _ = run_command(["kv", "import", '[{"key": "a", "expire_after": "1h"}]'], agent_without_expiry)
+    assert code == 1 and "this agent does not support key expiry" in err
 
 
 def test_import_dry_run_shows_that_an_expiry_would_be_removed():
     with sync.Agent() as agent:
-        agent.client.kv.put("app/debug", "on", expire_after="1h")
+        agent.client.kv.put("app/debug", "on")
         agent.client.kv.put("app/name", "shop")
         export = consul(str(agent.http), "kv", "export", "app/")[1]
+        agent.client.kv.put("app/debug", "on", expire_after="1h")
         assert consul(str(agent.http), "kv", "import", "-dry-run", export) == (
             0,
             "--- app/debug\n+++ app/debug\nExpiry: removed\n"

@@ -15,7 +15,7 @@ from tests.unit.cli.versioned_support import consul
 ROOT = "00000000-0000-4000-8000-000000000001"
 ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 READS_ALL = 'key_prefix "" { policy = "read" }'
-TREES = [("export",), ("get", "-recurse"), ("get", "-keys")]
+TREES = [("export", "-partial"), ("get", "-recurse"), ("get", "-keys")]
 INCOMPLETE_WARNING = "Warning: the result may be incomplete: "
 
 
@@ -49,7 +49,7 @@ def later():
 @pytest.mark.parametrize("command", TREES)
 def test_recursive_read_without_token_warns_keys_may_be_hidden(agent, command):
     code, out, err = kv(agent, *command)
-    assert (code, out) == (0, "[]\n" if command == ("export",) else "")
+    assert (code, out) == (0, "[]\n" if command[0] == "export" else "")
     assert err == f"{INCOMPLETE_WARNING}no token was given, and ACLs do not allow reading all keys\n"
 
 
@@ -85,28 +85,26 @@ def test_warning_does_not_reveal_hidden_keys(agent, command):
 def test_newer_version_warns_about_nested_deny_rule(later, command, prefix):
     token = token_for(later, 'key_prefix "secret/" { policy = "deny" }')
     code, _, err = kv(later, *command, prefix, token=token)
-    assert (code, err) == (0, "Warning: the result is incomplete: ACLs hide some keys from the token\n")
+    assert code == 0 and err.endswith(" incomplete: ACLs hide some keys from the token\n")
 
 
 def test_export_of_denied_prefix_warns_keys_may_be_hidden_under_default_allow(later):
     token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
-    assert kv(later, "export", "absent/", token=token)[2].startswith(INCOMPLETE_WARNING)
+    assert kv(later, "export", "-partial", "absent/", token=token)[2].startswith(INCOMPLETE_WARNING)
 
 
 @pytest.mark.parametrize(
-    ("status", "warning"),
-    [
-        (401, ""),
-        (
-            500,
-            f"{INCOMPLETE_WARNING}the token's permissions could not be determined: Unexpected response code: "
-            "500 (why)\n",
-        ),
-    ],
+    "rules", ["", 'key_prefix "app/" { policy = "read" }', READS_ALL + ' key "secret/b" { policy = "deny" }']
 )
-def test_export_succeeds_when_permission_lookup_fails(status, warning):
-    answers = {"GET": (404, b""), "POST": (status, b"why")}
-    assert run_command(["kv", "export", "-token=t"], lambda method, *_: answers[method])[:3] == (0, "[]\n", warning)
+def test_export_that_may_be_incomplete_fails_and_prints_no_key(agent, rules):
+    code, out, err = kv(agent, "export", token=rules and token_for(agent, rules))
+    assert (code, out) == (1, "") and "Pass -partial" in err
+
+
+def test_export_fails_if_it_cannot_find_out_what_the_token_may_read():
+    answers = {"GET": (404, b""), "POST": (500, b"why")}
+    code, out, err, _ = run_command(["kv", "export", "-token=t"], lambda method, *_: answers[method])
+    assert (code, out) == (1, "") and "permissions could not be determined: Unexpected response code: 500 (why)" in err
 
 
 @pytest.mark.parametrize("flags", [(), ("-recurse",), ("-keys",)])
@@ -164,3 +162,4 @@ def test_read_without_token_warns_of_anonymous_deny_rule_under_default_allow():
 def test_read_without_acls_gets_no_warning(config):
     with Agent(**config) as agent:
         assert kv(agent, "get", "-recurse") == (0, "", "")
+        assert kv(agent, "export") == (0, "[]\n", "")

@@ -51,16 +51,25 @@ def test_errors_are_red_on_a_terminal():
     assert "\x1b" not in run_command("kv get x", CLOSED)[2]
 
 
+def agent_with(entries):
+    """Return a server without ACLs whose tree has these entries."""
+    return server(
+        lambda method, target, *_: (
+            (401, b"") if method == "POST" else (200, entries if target.startswith("/v1/kv/") else [])
+        )
+    )
+
+
 @pytest.mark.parametrize(("out", "err"), [(io.StringIO, io.StringIO), (Terminal, Terminal)])
 def test_export_hides_progress_when_it_would_mix_with_output(out, err):
-    with server(lambda *_: (200, [])) as address:
+    with agent_with([]) as address:
         assert run_command("kv export", address, out=out(), err=err()) == (0, "[]\n", "")
 
 
 def test_file_import_and_export_show_progress(tmp_path):
     pairs = [{"Key": f"k{n}", "Flags": 0, "Value": "eA=="} for n in range(4)]
     large_entries = [{"Key": "k", "Flags": 0, "Value": "eA==" * PROGRESS_STEP_BYTES}]
-    with server(lambda method, target, *_: (200, large_entries if target.startswith("/v1/kv/") else [])) as address:
+    with agent_with(large_entries) as address:
         _, out, err = run_command("kv export", address, err=Terminal())
     assert json.loads(out)
     assert err.startswith("\rExporting: 0.0 MiB\x1b[K\rExporting: 0.2 MiB") and err.endswith("\r\x1b[K")
