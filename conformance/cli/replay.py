@@ -100,6 +100,8 @@ ON_PURPOSE = {
     "double-dash-flag": "`members -detailed` asks for our release, which its error shows",
     "denied-kv-get-recurse": "we warn that ACLs may hide keys",
     "kv-put-base64-bad": "we write no empty value for data that cannot be decoded",
+    "lock-exit-code": "we pass the program's failure on by default",
+    "lock-interrupt": "we pass the program's failure on by default",
     "members-detailed": "we show our release as a tag",
     "old-rpc-addr-flag": "we speak the old RPC",
     "env-rpc-addr-ignored": "we speak the old RPC",

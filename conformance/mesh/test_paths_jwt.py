@@ -293,7 +293,9 @@ class Walk:
         def run(*words: str) -> str:
             admin = f"-envoy-admin-endpoint={self.mesh.envoys['web'].address}:{ADMIN_PORT}"
             command = [*OURS, "troubleshoot", *words, admin]
-            return subprocess.run(command, capture_output=True, text=True, check=True, timeout=PATIENCE_S).stdout
+            done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=PATIENCE_S)
+            assert done.returncode == (" ! " in done.stdout), done
+            return done.stdout
 
         assert run("upstreams").splitlines()[:3] == ["==> Upstreams (explicit upstreams only) (2)", "api", "shop"]
         working = run("proxy", "-upstream-envoy-id=api")

@@ -162,7 +162,7 @@ def _admin_client(context: Context) -> EnvoyAdmin:
 
 
 def run_proxy(context: Context, arguments: Sequence[str]) -> int:
-    """Run the proxy checks and print the results. As in Consul, the exit code is 0 even if a check fails."""
+    """Run the proxy checks and print the results. compat: Consul exits with 0 even if a check fails."""
     if arguments:
         return context.print_error("Too many arguments (expected 0)")
     identifier = context.text("upstream-envoy-id")
@@ -185,17 +185,18 @@ def run_proxy(context: Context, arguments: Sequence[str]) -> int:
         *check_statistics(admin.get(STATS_PATH), config),
         *check_upstream(identifier or address, paths, config, admin.get("/clusters?format=json")),
     ]
+    exit_code = int(any(result.action for result in results))
     if as_json:
         context.print_json(
             [{"Success": not result.action, "Message": result.message, "Action": result.action} for result in results]
         )
-        return 0
+        return exit_code
     context.print_line("==> Validation")
     for result in results:
         context.print_line(f" ! {result.message}\n  -> {result.action}" if result.action else f" ✓ {result.message}")
-    if not any(result.action for result in results):
+    if not exit_code:
         context.print_line("The upstream's sidecar enforces intentions. If calls still fail, run `intention check`.")
-    return 0
+    return exit_code
 
 
 def run_upstreams(context: Context, arguments: Sequence[str]) -> int:

@@ -90,9 +90,11 @@ def own_signals():
         (["-child-exit-code"], "kill -INT $PPID; exec sleep 600", 2),
         (["-child-exit-code"], "trap 'exit 0' TERM; kill -INT $PPID; while :; do :; done", 0),
         (["-child-exit-code"], "kill -TERM $PPID; exec sleep 600", 0),
-        ([], "kill -INT $PPID; exec sleep 600", 0),
+        (["-child-exit-code=false"], "kill -INT $PPID; exec sleep 600", 0),
+        (["-child-exit-code=false"], "exit 7", 0),
+        ([], "exit 7", 2),
     ],
-    ids=["interrupted", "ends-well", "terminated", "without-the-flag"],
+    ids=["interrupted", "ends-well", "terminated", "interrupted-as-in-consul", "failed-as-in-consul", "failed"],
 )
 def test_interrupted_child_counts_as_failed(consul, flags, program, code):
     assert command_line(str(consul.http), "lock", *flags, "job", program, PATH=os.environ["PATH"])[0] == code

@@ -95,7 +95,7 @@ def test_upstreams_are_listed_by_id_and_by_address():
 )
 def test_each_broken_component_is_reported(flag, failures):
     code, out, _ = troubleshoot("proxy", flag, "-format=json")
-    assert code == 0 and ("Upstream resources are valid" in out) == (not failures)
+    assert code == 1 and ("Upstream resources are valid" in out) == (not failures)
     assert [result["Message"] for result in json.loads(out) if not result["Success"]] == [
         "Certificate chain expired at 2020-01-01T00:00:00Z",
         "Envoy is not connected to its agent, so it gets no updates",
@@ -170,6 +170,17 @@ def test_envoy_counts_as_connected_only_after_first_config_update(updates, words
         {"name": "cluster_manager.cds.update_success", "value": updates},
     ]
     assert words in troubleshoot("proxy", "-upstream-ip=240.0.0.1", responses={**ADMIN, "/stats": {"stats": stats}})[1]
+
+
+@pytest.mark.parametrize(("upstream", "code"), [("-upstream-ip=240.0.0.1", 0), ("-upstream-envoy-id=unrouted", 1)])
+@pytest.mark.parametrize("output", ["pretty", "json"])
+def test_exit_code_says_whether_every_check_has_passed(upstream, code, output):
+    stats = [
+        {"name": name, "value": 1} for name in ("control_plane.connected_state", "cluster_manager.cds.update_success")
+    ]
+    dump = json.loads(json.dumps(ADMIN["/config_dump"]).replace('"error_state"', '"ignored"'))
+    responses = {**ADMIN, "/stats": {"stats": stats}, "/certs": {"certificates": [{}]}, "/config_dump": dump}
+    assert troubleshoot("proxy", upstream, f"-format={output}", responses=responses)[0] == code
 
 
 def test_only_active_config_certificates_are_checked():
