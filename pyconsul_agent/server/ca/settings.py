@@ -175,6 +175,27 @@ def decode_settings(config: CAConfiguration) -> CASettings:
     return mapstructure.decode(CASettings, dict(config.config or {}))[0]
 
 
+def with_stored_key(new_config: CAConfiguration, stored_config: CAConfiguration | None) -> CAConfiguration:
+    """Add the stored settings of the key and root that a new configuration does not replace. Raises ValueError.
+
+    compat: Consul resets what is omitted, so a change of any other setting can rotate the root.
+    """
+    if stored_config is None or stored_config.provider != new_config.provider:
+        return new_config
+    given = {key.lower() for key in new_config.config or {}}
+    names_kind = bool(given & {"privatekeytype", "privatekeybits"})
+    if "privatekey" in given or (names_kind and _key_kind(new_config) != _key_kind(stored_config)):
+        return new_config
+    omitted = {"privatekey", "rootcert", *(() if names_kind else ("privatekeytype", "privatekeybits"))} - given
+    kept = {key: value for key, value in (stored_config.config or {}).items() if key.lower() in omitted}
+    return replace(new_config, config={**(new_config.config or {}), **kept}) if kept else new_config
+
+
+def _key_kind(config: CAConfiguration) -> tuple[str, int] | None:
+    settings = decode_settings(config)
+    return settings.key_kind if settings.key_type in KEY_BITS else None
+
+
 def parse_settings(config: CAConfiguration) -> CASettings:
     """Decode and validate the settings. Raises RPCError for an unsupported provider or invalid values."""
     if config.provider == "aws-pca":
