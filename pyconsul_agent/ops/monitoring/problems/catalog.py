@@ -36,7 +36,7 @@ class CatalogRules:
     missing, before the first pause. Every change is followed by another evaluation.
     """
 
-    def __init__(self, store: Store, expectations: ExpectationTracker) -> None:
+    def __init__(self, store: Store, expectations: ExpectationTracker, *, only_passing: bool) -> None:
         self._store = store
         self._expectations = expectations
         self._listed_services = {name.lower(): name for name in expectations.listed_services}
@@ -57,7 +57,9 @@ class CatalogRules:
             *self._ephemeral_machines,
         }
         """The machines that may be away: drained and ephemeral ones."""
-        self.roles = RoleRules(store, expectations.checks, expectations.departed_holders, self.excused_machines)
+        self.roles = RoleRules(
+            store, expectations.checks, expectations.departed_holders, self.excused_machines, only_passing=only_passing
+        )
 
     def failures(self) -> Steps[list[Condition]]:
         """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""

@@ -105,8 +105,16 @@ class RoleRules:
     """One evaluation of the roles. It looks only at the services that have a failing instance with a role."""
 
     def __init__(
-        self, store: Store, history: CheckHistory, departed: DepartedHolders, excused_machines: Set[str]
+        self,
+        store: Store,
+        history: CheckHistory,
+        departed: DepartedHolders,
+        excused_machines: Set[str],
+        *,
+        only_passing: bool,
     ) -> None:
+        """With `only_passing`, DNS omits an instance that warns, so such an instance holds no role."""
+        self._only_passing = only_passing
         self._tables = store.tables
         self._departed = departed
         self._excused_machines = excused_machines
@@ -145,7 +153,10 @@ class RoleRules:
 
     def _candidate(self, row: ServiceRow) -> Candidate:
         instance = self._failing.get(service_key(row.node, row.service.id))
-        return Candidate(row, _role_of(row), instance.checks if instance else ())
+        checks = instance.checks if instance else ()
+        if self._only_passing:
+            checks = [replace(check, status=CRITICAL) for check in checks]
+        return Candidate(row, _role_of(row), checks)
 
     def _evaluate_service(self, name: bytes) -> None:
         candidates_by_role: dict[str, list[Candidate]] = defaultdict(list)

@@ -1,11 +1,12 @@
 """A database that is registered once for each role is quiet while healthy, and reports a lost primary."""
 
 import asyncio
+import json
 
 import pytest
 
 from tests.sim.alerts_support import in_office, on_one_server
-from tests.support.acl_cluster import API
+from tests.support.acl_cluster import API, simulate
 
 pytestmark = pytest.mark.heavy
 
@@ -217,3 +218,23 @@ def test_machine_that_left_in_maintenance_excuses_only_the_role_that_it_held(dra
         assert await office.problems(office.servers[0]) == expected
 
     in_office(scenario)
+
+
+@pytest.mark.parametrize("only_passing", [False, True])
+def test_instance_that_warns_holds_its_role_only_if_dns_returns_it(only_passing):
+    async def scenario(site):
+        api = await site.server(dns_config={"only_passing": only_passing})
+
+        async def problems_with(*statuses):
+            for node, status in zip("ab", statuses, strict=True):
+                service = {"Service": "db", "Meta": {"pyconsul-role": "primary"}}
+                check = {"Name": "primary", "ServiceID": "db", "Status": status}
+                registration = {"Node": node, "Address": "10.1.0.1", "Service": service, "Check": check}
+                await api.ok("PUT /v1/catalog/register", registration)
+            listing = await api.ok("GET /v1/status/problems")
+            return NO_PRIMARY in json.dumps(listing), len(listing.get("Standbys", ()))
+
+        assert await problems_with("passing", "warning") == (False, only_passing)
+        assert await problems_with("warning", "warning") == (only_passing, 0)
+
+    simulate(scenario)
