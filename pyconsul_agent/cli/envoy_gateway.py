@@ -12,10 +12,12 @@ from pyconsul_agent.config.templates import expand
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.structs.proxy_rules import LOOPBACK
+from pyconsul_agent.structs.proxy_rules import LOOPBACK, stream_check_id
 from pyconsul_agent.structs.unsupported import Unsupported
 
 SUPPORTED_KINDS = ("api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
+STREAM_CHECK_TTL = "70s"
+"""An agent reports a stream every 30 s, and Envoy may take 30 s more to reconnect after the agent's restart."""
 DEFAULT_PORT = 8443
 
 
@@ -56,7 +58,7 @@ def local_address(context: Context) -> str:
 
 
 def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
-    """Register the gateway, with a TCP check. An API gateway gets none, because its ports depend on its routes."""
+    """Register the gateway, with a TCP check. An API gateway's ports depend on its routes, so its xDS stream counts."""
     name = context.text("service") or kind
     lan, wan = (_parse_address(flag, context.text(flag)) for flag in ("address", "wan-address"))
     check = {
@@ -68,11 +70,18 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     }
     tagged_addresses = {tag: address for tag, address in (("lan", lan), ("wan", wan)) if address["Address"]}
     service = {"Kind": kind, "Name": name, "ID": proxy_id, **lan, "TaggedAddresses": tagged_addresses}
-    if kind != "api-gateway":
-        service["Check"] = check
     if binding := _bind_config(context, lan["Address"], wan["Address"]):
         service["Proxy"] = {"Config": {"envoy_gateway_no_default_bind": True, **binding}}
     try:
+        if kind != "api-gateway":
+            service["Check"] = check
+        elif "PyconsulVersion" in (api.json(call(LocalAgent.version), absent=404) or ()):  # Consul reports no stream
+            service["Check"] = {
+                "CheckID": stream_check_id(proxy_id),
+                "Name": f"{kind} connected",
+                "TTL": STREAM_CHECK_TTL,
+                "DeregisterCriticalServiceAfter": check["DeregisterCriticalServiceAfter"],
+            }
         api.body(register_call({}, service))
     except APIError as error:
         raise ValueError(f'Error registering service "{name}": {error}') from None

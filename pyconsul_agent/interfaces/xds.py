@@ -66,7 +66,10 @@ class Discovery:
         tokens: TokenResolver,
         sources: ProxySources,
         log: Log,
+        on_served: Callable[[str], None],
     ) -> None:
+        """`on_served` gets the ID of a proxy whose stream is authorized, and again every `RESEND_INTERVAL_S`."""
+        self.on_served = on_served
         self.state = state
         self.central = central_config
         self.sources = sources
@@ -267,6 +270,8 @@ class _ProxyStream:
             if is_review:
                 raise GRPCError(Status.NOT_FOUND, f'no proxy "{self.proxy_id}" is registered with this agent')
             return
+        if is_review or not self.is_authorized:
+            self._discovery.on_served(self.proxy_id)
         self.is_authorized = True
         if is_review:
             self._review_count += 1

@@ -87,6 +87,9 @@ def test_gateway_is_registered_with_readiness_check(agent):
     service = agent.call("GET", "/v1/agent/service/edge").json()
     assert (service["Kind"], service["Port"], bootstrap["node"]["id"]) == ("ingress-gateway", 8888, "edge")
     assert agent.call("GET", "/v1/agent/checks").json()["service:edge"]["Type"] == "tcp"
+    command("-bootstrap", "-gateway=api", "-register", "-service=front")
+    check = agent.call("GET", "/v1/agent/checks").json()["service:front:xds"]
+    assert (check["Type"], check["Status"]) == ("ttl", "critical")
 
 
 @pytest.mark.heavy_variants

@@ -5,6 +5,8 @@ import base64
 
 import pytest
 
+from pyconsul_agent.cli.envoy_gateway import STREAM_CHECK_TTL
+from pyconsul_agent.structs.proxy_rules import stream_check_id
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, SIDECAR, open_subscription, web
@@ -100,6 +102,25 @@ def test_api_gateway_without_check_or_stream_is_reported_after_a_minute():
                 assert summary not in (await proxy_findings(api, 80)).values()
         await api.ok("PUT /v1/agent/service/deregister/edge")
         assert await proxy_findings(api, 80) == {}
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
+def test_stream_check_of_a_gateway_passes_only_while_envoy_is_connected():
+    async def scenario(site):
+        api = await site.server(**ON)
+        check = {"CheckID": stream_check_id("edge"), "TTL": STREAM_CHECK_TTL}
+        await api.ok(REGISTER, {"Name": "edge", "Kind": "api-gateway", "Check": check})
+
+        async def status_after(seconds):
+            await asyncio.sleep(seconds)
+            return (await api.ok("GET /v1/health/checks/edge"))[0]["Status"]
+
+        assert await status_after(5) == "critical"
+        async with open_subscription(site, api, proxy="edge"):
+            assert {await status_after(2) for _ in range(100)} == {"passing"}
+        assert await status_after(72) == "critical"
 
     simulate(scenario)
 
