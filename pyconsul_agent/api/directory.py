@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call, Query, read_call
-from pyconsul_agent.api.connection import Connection, connection_key
+from pyconsul_agent.api.connection import Connection, check_confinement, connection_key
 from pyconsul_agent.api.discovery import NONE_PASSING, Address, Destination, Destinations, ServiceName, service_name
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import NoInstance, PermissionDenied
@@ -133,6 +133,8 @@ class Directory:
         return self._table((name, lookup_kind, node), lambda: _read_destinations(name, lookup_kind, node), name.service)
 
     def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
+        if self._connection is not None:
+            check_confinement(self._connection)  # a cached table would return the other agent's instances
         if (owner := self._owner()) != self._owned_by:
             self._inherited_tables = self._tables or self._inherited_tables
             self._tables = {}

@@ -7,7 +7,7 @@ import random
 import ssl
 from http import HTTPStatus
 
-from pyconsul_agent.api.connection import Connection
+from pyconsul_agent.api.connection import Connection, check_confinement
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import RequestTimeout, no_response_error
 from pyconsul_agent.api.transport import (
@@ -60,6 +60,7 @@ class Delivery:
         `patience_s` is given if another agent could take the request. It limits the time to connect and, for a read,
         the time in the queue and the agent's silence. A write that was sent keeps waiting, as it cannot be sent again.
         """
+        check_confinement(connection)
         self._connection = connection
         self._url = connection.url
         self._lanes = lanes

@@ -356,6 +356,76 @@ def test_marked(consul_session):
 
 
 @pytest.mark.heavy
+def test_clients_without_a_url_reach_only_the_agent_of_the_test(tests, consul, monkeypatch):
+    code = """
+import copy, os, pytest
+from pyconsul_agent import Consul, ConsulError, sync
+REAL_URL = os.environ["CONSUL_HTTP_ADDR"]
+on_import, async_on_import, given = sync.Consul(), Consul(), sync.Consul(REAL_URL)
+on_import.pick("web")
+def refused():
+    return pytest.raises(ConsulError, match="not the test's agent")
+@pytest.fixture
+def cleanup():
+    with refused():
+        sync.Consul().kv.clear("shop/")
+    yield
+    with refused():
+        on_import.kv.clear("shop/")
+def test_blocking(cleanup, consul_env):
+    for call in (on_import.kv.clear, on_import.pick, copy.copy(on_import).kv.clear):
+        with refused():
+            call("web")
+    assert given.kv.get("shop/color") == "blue"
+    assert sync.Consul().kv.get("shop/color") is None
+async def test_async(consul_env):
+    with refused():
+        await async_on_import.kv.clear("shop/")
+def test_changed_variable(consul_env, monkeypatch):
+    with sync.Agent() as other:
+        monkeypatch.setenv("CONSUL_HTTP_ADDR", other.url)
+        assert sync.Consul().kv.put("a", "1") and other.kv.get("a") == "1"
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", REAL_URL)
+    with refused():
+        sync.Consul().kv.clear("shop/")
+def test_without_the_fixture():
+    assert on_import.kv.get("shop/color") == "blue"
+class TestOwnFixture:
+    @pytest.fixture
+    def consul_env(self):
+        pass
+    def test_it(self, consul_env):
+        assert on_import.kv.get("shop/color") == "blue"
+"""
+    consul.kv.put("shop/color", "blue")
+    consul.service("web", port=80)
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", consul.url)
+    outcome, output = tests(code, "--asyncio-mode=auto")
+    assert outcome == {"passed": 5}, output
+    assert consul.kv.get("shop/color") == "blue"
+
+
+@pytest.mark.heavy
+def test_session_wide_client_works_in_fixtures_that_precede_consul_env(tests):
+    code = """
+import os, pytest
+from pyconsul_agent import sync
+@pytest.fixture(scope="session")
+def client(consul_session):
+    os.environ.update(consul_session.env)
+    return sync.Consul()
+@pytest.fixture(autouse=True)
+def clean(client):
+    client.kv.clear("shop/")
+@pytest.mark.parametrize("round", [1, 2])
+def test_it(consul_env, client, round):
+    assert client.kv.put("shop/color", "blue")
+"""
+    outcome, output = tests(code)
+    assert outcome == {"passed": 2}, output
+
+
+@pytest.mark.heavy
 def test_indirect_fixture_is_async_under_anyio_and_trio(tests):
     code = """
 import anyio, pytest
