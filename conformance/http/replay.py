@@ -246,4 +246,6 @@ def differences(version: str, name: str, stage: Processes | Simulation) -> list[
     excused_texts = OURS.get(name, ())
     if version == LATER_VERSION:
         excused_texts = (" key order", " body formatting", *OURS_LATER.get(name, ()))
+    else:  # Consul 1.10 lacks this header, and pyconsul always sends it
+        excused_texts = (*excused_texts, " header X-Consul-Results-Filtered-By-Acls")
     return [problem for problem in problems if not any(words in problem.partition("\n")[0] for words in excused_texts)]

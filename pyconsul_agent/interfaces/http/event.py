@@ -87,7 +87,7 @@ class EventEndpoints(ServerHandlers):
         # anonymous callers must not learn of hidden events
         is_anonymous = request.caller is None or request.caller.is_anonymous
         total = len(events) if is_anonymous else len(self._events.list(name))
-        headers = filtered_headers(request, self._defaults, len(events), total)
+        headers = filtered_headers(request, len(events), total)
         headers["X-Consul-Index"] = str(_last_event_index(events))
         rows = [event_json(event) for event in events]
         return self._json(rows, request, headers)

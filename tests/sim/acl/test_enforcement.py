@@ -352,7 +352,7 @@ def test_acl_headers_errors_and_builtin_policy_depend_on_version(version, later)
         for path in ("catalog/nodes", "kv/?keys", "kv/?recurse", "agent/members"):
             for token in (secret, ROOT, ""):
                 answer = await api.ask(f"GET /v1/{path}", token=token)
-                assert (FILTERED_HEADER in answer.headers) == (later and token == secret), path
+                assert (FILTERED_HEADER in answer.headers) == (token == secret), path
         assert FILTERED_HEADER not in (await api.ask("GET /v1/catalog/nodes?filter=Node==server", token=secret)).headers
         assert (await api.said(f"GET /v1/acl/policy/{SOME_ID}"))[0] == (404 if later else 403)
         assert (await api.said("PUT /v1/acl/policy", {"Name": "team/a"}))[0] == (200 if later else 500)

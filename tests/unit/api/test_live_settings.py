@@ -126,7 +126,7 @@ def create_token(agent, rules):
 
 @pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
 @pytest.mark.parametrize("rules", ["", READ + 'key "shop/database/password" { policy = "deny" }'])
-def test_unreadable_keys_raise_permission_denied(version, rules, caplog):
+def test_unreadable_keys_raise_permission_denied(version, rules):
     class Settings(BaseSettings):
         database: Database = Database()
 
@@ -136,8 +136,24 @@ def test_unreadable_keys_raise_permission_denied(version, rules, caplog):
         with sync.Consul(agent.url, token=create_token(agent, rules).secret) as client:
             with pytest.raises(PermissionDenied, match="may not read"):
                 client.live_settings(Shop, "shop")
+            with pytest.raises(PermissionDenied, match="may not read"):
+                client.settings_source(Settings, "shop")
+
+
+@pytest.mark.consul(acl=ACL)
+def test_dict_with_a_hidden_key_is_not_returned_in_part(consul):
+    class Settings(BaseSettings):
+        limits: dict[str, int] = {}
+
+    consul.kv.put("shop/limits/anna", "1")
+    token = create_token(consul, READ + 'key "shop/limits/bert" { policy = "deny" }')
+    with sync.Consul(consul.url, token=token.secret) as client:
+        assert client.settings_source(Settings, "shop")() == {"limits": {"anna": "1"}}
+        consul.kv.put("shop/limits/bert", "2")
+        with pytest.raises(PermissionDenied, match="may not read all keys below shop/"):
+            client.live_settings(Settings, "shop")
+        with pytest.raises(PermissionDenied, match="may not read all keys below shop/"):
             client.settings_source(Settings, "shop")
-    assert "Settings may be using defaults instead of values" in caplog.text
 
 
 @pytest.mark.consul(acl=ACL)
