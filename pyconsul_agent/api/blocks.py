@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import dis
-import functools
 import gc
 import inspect
 from collections.abc import Iterator
 from contextlib import ExitStack
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any
 
-CACHED_CODE_OBJECTS_MAX = 64
+from pyconsul_agent.api.clauses import unsafe_jump_offsets
+
 _ENTER_METHODS = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
 _SUSPENDABLE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _ASYNC_GEN_AWAITABLES = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
@@ -93,26 +93,9 @@ def is_at_checkpoint(frame: FrameType) -> bool:
 
 
 def may_skip_a_handler(frame: FrameType) -> bool:
-    """Return whether an exception from another thread could miss a `finally`, `except` or `__exit__` of this frame.
-
-    Python 3.11 and 3.12 raise it after a backward jump, and look up its handler at the instruction before the jump's
-    target. If a loop is the first thing in a `try`, that instruction is outside of the `try`.
-    """
-    unsafe_offsets = _unsafe_jumps(frame.f_code)
+    """Return whether an exception from another thread could miss a `finally`, `except` or `__exit__` of this frame."""
+    unsafe_offsets = unsafe_jump_offsets(frame.f_code)
     return bool(unsafe_offsets) and (frame.f_lasti in unsafe_offsets or not is_at_checkpoint(frame))
-
-
-@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
-def _unsafe_jumps(code: CodeType) -> frozenset[int]:
-    """Return the offsets of the backward jumps that `may_skip_a_handler` describes."""
-    bytecode = dis.Bytecode(code)
-    entries = bytecode.exception_entries  # type: ignore[attr-defined]
-
-    def handler(offset: int) -> int | None:
-        return next((entry.target for entry in entries if entry.start <= offset < entry.end), None)
-
-    jumps = (instruction for instruction in bytecode if "JUMP_BACKWARD" in instruction.opname)
-    return frozenset(jump.offset for jump in jumps if handler(jump.argval - 2) != handler(jump.argval))
 
 
 def _opcode_name(frame: FrameType, offset: int = 0) -> str:

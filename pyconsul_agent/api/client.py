@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import warnings
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 
@@ -360,7 +359,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool | None = None,
+        interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
         grace: Duration = SIGTERM_GRACE_S,
@@ -368,12 +367,11 @@ class BlockingClient(BlockingCalls, blocking=True):
         """Return a distributed lock on `key`. Use as `with consul.lock(...)`.
 
         Acquiring raises LockTimeout after `timeout`. If the lock is lost, `on_lost` is called in another thread, and
-        the block is interrupted unless `interrupt` is False. Omitting `interrupt` is deprecated, and is the same as
-        passing True. With `delete_key`, the key is deleted when its last holder releases it.
-        `grace` is how long the block may keep running after SIGTERM.
+        the block is interrupted unless `interrupt` is False. With `delete_key`, the key is deleted when its last holder
+        releases it. `grace` is how long the block may keep running after SIGTERM.
         """
         hold = LockHold(self._caller, key, encode_value(value), _lock_settings(key, ttl, timeout, delete_key, grace))
-        return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
+        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def semaphore(
         self,
@@ -383,7 +381,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         value: str | bytes = b"",
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool | None = None,
+        interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
         grace: Duration = SIGTERM_GRACE_S,
@@ -392,7 +390,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         hold = SemaphoreHold(
             self._caller, prefix, limit, encode_value(value), _lock_settings(prefix, ttl, timeout, delete_key, grace)
         )
-        return BlockingLock(self._caller, hold, interrupt=_interrupt(interrupt), on_lost=on_lost)
+        return BlockingLock(self._caller, hold, interrupt=interrupt, on_lost=on_lost)
 
     def leading(
         self,
@@ -401,7 +399,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         *,
         ttl: Duration = 15.0,
         timeout: Duration | None = None,
-        interrupt: bool | None = None,
+        interrupt: bool = True,
         on_lost: Callable[[], object] | None = None,
         delete_key: bool = False,
         grace: Duration = SIGTERM_GRACE_S,
@@ -415,7 +413,7 @@ class BlockingClient(BlockingCalls, blocking=True):
             value=candidate,
             ttl=ttl,
             timeout=timeout,
-            interrupt=_interrupt(interrupt),
+            interrupt=interrupt,
             on_lost=on_lost,
             delete_key=delete_key,
             grace=grace,
@@ -481,19 +479,6 @@ def _own_service_definition(
     own_id = id or "-".join(str(part) for part in (name, address, port) if part)
     definition = {**service_definition(name, port, address, own_id, tags, meta), **check_definitions(checks)}
     return {**definition, "Connect": {"Native": True}} if connect else definition
-
-
-def _interrupt(requested: bool | None) -> bool:
-    """Resolve a blocking lock's `interrupt` argument, and issue a DeprecationWarning if it was omitted."""
-    if requested is None:
-        text = (
-            "pass interrupt=False and check `lock.held` in the block, or pass interrupt=True. By default the block "
-            "is interrupted when the lock is lost, which can break the interrupted code and does not work on Python "
-            "3.13 or later"
-        )
-        warnings.warn(text, DeprecationWarning, stacklevel=3)
-        return True
-    return requested
 
 
 def _lock_settings(

@@ -17,7 +17,7 @@ from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, 
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.holds import RELEASE_TIMEOUT_S, Hold
-from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, uninterrupted
+from pyconsul_agent.api.interrupts import TICK_S, LockInterrupt, TaskBlock, ThreadBlock, thread_block, uninterrupted
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
@@ -200,8 +200,7 @@ class BlockingLock(_LockBase):
     Background threads renew and monitor the lock. If it is lost inside the block, the block is interrupted, much like
     by Ctrl-C, unless `interrupt` is False. LockLost is raised when the block exits.
 
-    A blocking system call delays the interrupt until it returns. Python 3.13 and later cannot be interrupted safely, so
-    on those versions the block runs to completion.
+    A blocking system call delays the interrupt until it returns, and a `finally` clause until it has ended.
     """
 
     def __init__(self, caller: Caller, hold: Hold, *, interrupt: bool = True, on_lost: OnLost | None = None) -> None:
@@ -229,7 +228,7 @@ class BlockingLock(_LockBase):
         return run_blocking(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
-        self._start_holding(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
+        self._start_holding(thread_block(sys._getframe().f_back, self.key) if self._interrupt else None)
         AT_SIGTERM.enter(self, self._caller, lambda: self._hold)
         return self
 

@@ -13,7 +13,6 @@ import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockLost, LockTimeout, NoAnswer, sync
 from pyconsul_agent.api import contention, lock_queue
-from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 HOLDERS = {
@@ -243,7 +242,6 @@ def test_forked_child_does_not_wait_behind_its_parents_thread(consul):
 
 
 @pytest.mark.gate
-@pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python cannot interrupt a thread")
 def test_losing_an_outer_lock_interrupts_a_queued_thread(consul, monkeypatch):
     has_outer = threading.Event()
 

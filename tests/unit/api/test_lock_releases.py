@@ -113,14 +113,11 @@ def test_contention_backoff_elapses_only_while_lock_is_free(monkeypatch):
 
 
 @pytest.mark.parametrize("arguments", [("lock", "a"), ("semaphore", "a", 2), ("leading", "a", "me")])
-def test_omitting_interrupt_warns_once_at_call_site(arguments):
+def test_omitting_interrupt_interrupts_without_a_warning(arguments):
     name, *rest = arguments
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
+    with warnings.catch_warnings(action="error"):
         assert getattr(sync.Consul("127.0.0.1:1"), name)(*rest)._interrupt is True
-        getattr(sync.Consul("127.0.0.1:1"), name)(*rest, interrupt=True)
-        getattr(Consul("127.0.0.1:1"), name)(*rest)
-    assert [(warning.category, warning.filename) for warning in caught] == [(DeprecationWarning, __file__)]
+        assert getattr(Consul("127.0.0.1:1"), name)(*rest)._interrupt is True
 
 
 @pytest.fixture(params=["ours", "newest"])
@@ -181,7 +178,6 @@ for work in (for_loop, loop_at_the_start_of_a_try):
 def test_lost_lock_runs_handlers_and_raises_on_exit(consul, python):
     done = run(python, LOOPS, consul.url)
     assert done.stdout == "for_loop True []\nloop_at_the_start_of_a_try True []\n", done.stderr
-    assert "the lock inner was lost, but its block keeps running" in done.stderr
 
 
 TERMINATED = """

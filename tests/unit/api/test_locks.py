@@ -12,7 +12,6 @@ import pytest
 from pyconsul_agent import LockConflict, LockLost, LockTimeout, NoAnswer, RequestTimeout, sync
 from pyconsul_agent.api.caller import BlockingCaller, run_blocking
 from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, LockSettings
-from pyconsul_agent.api.interrupts import CAN_INTERRUPT
 from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
 
 PATIENCE_S = 60.0
@@ -112,7 +111,6 @@ def test_expired_holder_slot_is_freed_after_lock_delay(consul):
             assert expired_hold.session not in consul.kv.get("pool/.lock")
 
 
-@pytest.mark.skipif(not CAN_INTERRUPT, reason="this Python is not interrupted")
 def test_interrupt_bypasses_holder_exception_handlers(consul):
     def take_away():
         holding.get()

@@ -2,8 +2,10 @@
 
 import asyncio
 import contextlib
+import functools
 import os
 import queue
+import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -12,10 +14,12 @@ import pytest
 
 from pyconsul_agent import LockLost
 from pyconsul_agent.api import interrupts, locks
+from pyconsul_agent.api.instruction_hooks import IS_AVAILABLE, TOOL_IDS
 from pyconsul_agent.api.interrupts import LockInterrupt, ThreadBlock
+from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0
-needs_interrupts = pytest.mark.skipif(not interrupts.CAN_INTERRUPT, reason="this Python is not interrupted")
+needs_hooks = pytest.mark.skipif(not IS_AVAILABLE, reason="Python 3.11 has no sys.monitoring")
 
 
 @pytest.fixture(autouse=True)
@@ -60,11 +64,10 @@ def work():
 # --- threads ---------------------------------------------------------------------------------------------------------
 
 
-@needs_interrupts
 def test_outer_block_is_interrupted_after_handled_inner_loss(consul):
-    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
         try:
-            with consul.client.lock("inner", interrupt=True) as inner:
+            with consul.client.lock("inner") as inner:
                 lose(outer, inner)
                 work()
         except Exception:
@@ -72,11 +75,10 @@ def test_outer_block_is_interrupted_after_handled_inner_loss(consul):
     assert consul.client.sessions.all() == []
 
 
-@needs_interrupts
 def test_inner_lock_propagates_outer_interrupt_and_releases(consul):
-    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer", interrupt=True) as outer:
+    with pytest.raises(LockLost, match="outer"), consul.client.lock("outer") as outer:
         try:
-            with consul.client.lock("inner", interrupt=True):
+            with consul.client.lock("inner"):
                 lose(outer)
                 work()
         except Exception:
@@ -84,9 +86,8 @@ def test_inner_lock_propagates_outer_interrupt_and_releases(consul):
     assert consul.client.sessions.all() == []
 
 
-@needs_interrupts
 def test_swallowed_interrupt_is_raised_again(consul):
-    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
         try:
             lose(lock)
             work()
@@ -95,7 +96,6 @@ def test_swallowed_interrupt_is_raised_again(consul):
         work()
 
 
-@needs_interrupts
 def test_interrupt_waits_for_finalizer(consul, looks):
     class Resource:
         def __del__(self):
@@ -104,15 +104,14 @@ def test_interrupt_waits_for_finalizer(consul, looks):
             finalized.append(True)
 
     finalized = []
-    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
         Resource()
         work()
     assert finalized
 
 
-@needs_interrupts
 def test_cleanup_is_not_interrupted(consul, looks):
-    with pytest.raises(LockLost), consul.client.lock("job", interrupt=True) as lock:
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
         try:
             lose(lock)
             work()
@@ -122,14 +121,155 @@ def test_cleanup_is_not_interrupted(consul, looks):
     assert is_clean
 
 
+def test_running_finally_clause_is_completed(consul, looks):
+    steps = []
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        try:
+            steps.append("try")
+        finally:
+            lose(lock)
+            looks()
+            steps.append("finally")
+        work()
+    assert steps == ["try", "finally"]
+
+
+def test_block_inside_a_finally_clause_is_interrupted(consul):
+    with pytest.raises(LockLost):
+        try:
+            lock = consul.client.lock("job")
+        finally:
+            with lock:
+                lose(lock)
+                work()
+
+
+def store_afterwards(block, steps):
+    try:
+        block()
+        steps["continued"] = True
+    finally:
+        steps.update(cleaned=True)
+
+
+def return_from_try(block, steps):
+    try:
+        return block()
+    finally:
+        steps.update(cleaned=True)
+
+
+def return_from_with(block, steps):
+    with contextlib.ExitStack() as stack:
+        stack.callback(steps.update, cleaned=True)
+        return block()
+
+
+def loop_at_start_of_try(block, steps):
+    try:
+        while True:
+            block()
+    finally:
+        steps.update(cleaned=True)
+
+
+def wait_in_except(block, steps):
+    try:
+        raise KeyError
+    except KeyError as error:
+        steps.update(cleaned=isinstance(error, KeyError))
+        block()
+    steps["continued"] = True
+
+
+def wait_after_except(block, steps):
+    try:
+        steps["cleaned"] = True
+    except KeyError:
+        steps.clear()
+    return block()
+
+
+@pytest.mark.parametrize(
+    "shape",
+    [store_afterwards, return_from_try, return_from_with, loop_at_start_of_try, wait_in_except, wait_after_except],
+)
+def test_block_stops_when_a_blocking_call_returns_and_cleans_up(consul, looks, shape):
+    def lose_during_call():
+        wait_for(lambda: sys._current_frames()[holder].f_code is shape.__code__, "the blocking call")
+        lose(lock)
+        looks()
+        wake.put(None)
+
+    holder, lock, wake, steps = threading.get_ident(), consul.client.lock("job"), queue.SimpleQueue(), {}
+    with ThreadPoolExecutor(1) as pool, pytest.raises(LockLost), lock:
+        pool.submit(lose_during_call)
+        shape(functools.partial(wake.get, timeout=PATIENCE_S), steps)
+        steps["continued"] = True
+    assert steps == {"cleaned": True}
+
+
+@pytest.mark.parametrize("round_", range(10))
+def test_busy_block_leaves_every_try_and_with_in_order(consul, round_):
+    mutex, entered, left = threading.Lock(), [0], [0]
+    end = time.monotonic() + PATIENCE_S
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        lose(lock)
+        try:
+            while time.monotonic() < end:
+                with mutex:
+                    for row in range(round_ + 1):
+                        if row % 2:
+                            entered[0] = abs(row)
+        finally:
+            left[0] += 1
+        pytest.fail("it goes on without the lock")
+    assert (left, mutex.locked()) == ([1], False)
+
+
+def test_only_the_threads_of_lost_locks_stop(consul):
+    def hold(lock):
+        with lock:
+            holding.put(True)
+            while not is_done:
+                time.sleep(0.001)
+
+    held_locks, holding, is_done = [consul.client.lock(key) for key in "abcd"], queue.SimpleQueue(), False
+    with ThreadPoolExecutor(4) as pool:
+        try:
+            holders = [pool.submit(hold, lock) for lock in held_locks]
+            assert all(holding.get(timeout=PATIENCE_S) for _ in holders)
+            lose(*held_locks[:3])
+            assert [type(holder.exception(PATIENCE_S)) for holder in holders[:3]] == [LockLost] * 3
+        finally:
+            is_done = True
+    assert holders[3].exception() is None
+
+
+@needs_hooks
+def test_only_a_lost_lock_uses_monitoring_and_spares_other_tools(consul):
+    def tools():
+        return [sys.monitoring.get_tool(tool_id) for tool_id in TOOL_IDS]
+
+    sys.monitoring.use_tool_id(TOOL_IDS[0], "other")
+    try:
+        before = tools()
+        with pytest.raises(LockLost), consul.client.lock("job") as lock:
+            assert tools() == before
+            lose(lock)
+            work()
+        assert tools() == before
+    finally:
+        sys.monitoring.free_tool_id(TOOL_IDS[0])
+
+
 def hold_lock(client):
-    with client.lock("job", interrupt=True) as lock:
+    with client.lock("job") as lock:
         yield lock
         work()
 
 
 @pytest.mark.parametrize("end", [next, lambda steps: steps.close()], ids=["resumed", "closed"])
-@needs_interrupts
 def test_generator_is_interrupted_only_while_running(consul, looks, end):
     steps = hold_lock(consul.client)
     lose(next(steps))
@@ -149,7 +289,7 @@ def test_pool_thread_is_not_interrupted_in_other_work(consul, looks, form):
         for job, *arguments in jobs:
             job(*arguments)
 
-    lock = consul.client.lock("job", interrupt=True)
+    lock = consul.client.lock("job")
     context = {"plain": lock, "wrapped": wrapped(), "stack": contextlib.ExitStack()}[form]
     worker([(context.enter_context, lock) if form == "stack" else (context.__enter__,), (lose, lock), (looks,)])
     with pytest.raises(LockLost):
@@ -181,18 +321,16 @@ def hold_in_exit_stack(lock):
 
 
 @pytest.mark.parametrize("wrap", [Wrapper, hold_in_generator, hold_in_exit_stack])
-@needs_interrupts
 def test_wrapping_context_manager_block_is_interrupted(consul, wrap):
-    lock = consul.client.lock("job", interrupt=True)
+    lock = consul.client.lock("job")
     with pytest.raises(LockLost), wrap(lock):
         lose(lock)
         work()
 
 
-@needs_interrupts
 def test_exit_stack_block_is_interrupted(consul):
     def take(stack):
-        return [stack.enter_context(consul.client.lock(key, interrupt=True)) for key in "ab"]
+        return [stack.enter_context(consul.client.lock(key)) for key in "ab"]
 
     with pytest.raises(LockLost, match="lock a"), contextlib.ExitStack() as stack:
         lose(take(stack)[0])
@@ -200,11 +338,11 @@ def test_exit_stack_block_is_interrupted(consul):
     assert consul.client.sessions.all() == []
 
 
-@needs_interrupts
+@pytest.mark.skipif(IS_AVAILABLE, reason="only Python 3.11 sends the interrupt from another thread")
 def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
     """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
     reading, writing = os.pipe()
-    send, lock, open_fds = interrupts._sender(), consul.client.lock("job", interrupt=True), [writing]
+    send, lock, open_fds = interrupts._sender(), consul.client.lock("job"), [writing]
 
     def send_and_wake(thread, kind):
         send(thread, kind)
@@ -212,8 +350,6 @@ def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
             os.close(open_fds.pop())
 
     def read_with_lock(pipe):
-        # Nothing follows this block. Python 3.12 would jump back to such code from the block's handler, and a function
-        # with that kind of jump is not interrupted while it waits in a `for`.
         with lock:
             lose(lock)
             for _ in pipe:
@@ -225,10 +361,9 @@ def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
     next(sessions for sessions in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not sessions)
 
 
-@needs_interrupts
 def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
     monkeypatch.setattr(interrupts, "DEFERRED_POLLS_MAX", 10**6)
-    lock, items = consul.client.lock("job", interrupt=True), queue.Queue()
+    lock, items = consul.client.lock("job"), queue.Queue()
     with pytest.raises(LockLost), lock:
         items.mutex.acquire()
         other = threading.Thread(target=lambda: (lose(lock), looks(), items.mutex.release()))
@@ -255,9 +390,8 @@ def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
     assert caplog.messages == ["the lock job was lost: its key was released or deleted"]
 
 
-@needs_interrupts
 def test_on_lost_is_not_called_on_release_and_its_errors_are_logged(consul, caplog):
-    lock = consul.client.lock("job", on_lost=lambda: 1 / 0, interrupt=True)
+    lock = consul.client.lock("job", on_lost=lambda: 1 / 0)
     with lock:
         pass
     assert lock.wait_lost(0) and not caplog.messages
@@ -269,7 +403,7 @@ def test_on_lost_is_not_called_on_release_and_its_errors_are_logged(consul, capl
 
 def test_sync_lock_rejects_async_callback(consul):
     with pytest.raises(TypeError, match="on_lost must be a plain function"):
-        consul.client.lock("job", on_lost=asyncio.sleep, interrupt=True)
+        consul.client.lock("job", on_lost=asyncio.sleep)
 
 
 # --- tasks -----------------------------------------------------------------------------------------------------------

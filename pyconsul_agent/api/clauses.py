@@ -1,0 +1,123 @@
+"""Finds out from a function's bytecode where an interrupt would keep a `finally` clause or `__exit__` from running."""
+
+from __future__ import annotations
+
+import dis
+import functools
+from collections.abc import Iterator
+from types import CodeType
+
+CACHED_CODE_OBJECTS_MAX = 256
+_FALLIBLE_OPERATIONS = (
+    "BINARY_",
+    "CALL",
+    "COMPARE_OP",
+    "CONTAINS_OP",
+    "DELETE_ATTR",
+    "DELETE_SUBSCR",
+    "FOR_ITER",
+    "LOAD_ATTR",
+    "LOAD_DEREF",
+    "LOAD_GLOBAL",
+    "LOAD_NAME",
+    "STORE_ATTR",
+    "STORE_SLICE",
+    "STORE_SUBSCR",
+)
+"""Prefixes of the names of instructions that can raise an exception in any program."""
+_EXCEPT_TESTS = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
+
+
+class _Bytecode:
+    """A function's instructions, with their exception handlers."""
+
+    def __init__(self, code: CodeType) -> None:
+        bytecode = dis.Bytecode(code)
+        self.instructions = list(bytecode)
+        self._handlers: dict[int, int] = {
+            offset: entry.target
+            for entry in bytecode.exception_entries  # type: ignore[attr-defined]
+            for offset in range(entry.start, entry.end, 2)
+        }
+
+    def handler(self, offset: int) -> int | None:
+        """Return the offset at which an exception of the instruction at `offset` is handled."""
+        return self._handlers.get(offset)
+
+    def finally_instructions(self) -> Iterator[dis.Instruction]:
+        """Yield the instructions that `finally` clauses run for an exception.
+
+        The code that handles an exception starts with PUSH_EXC_INFO, and has a handler of its own, which restores the
+        previous exception. It is a `finally` unless it belongs to a `with`, drops the exception, or tests its class.
+        """
+        for first, second in zip(self.instructions, self.instructions[1:], strict=False):
+            if first.opname != "PUSH_EXC_INFO" or second.opname in ("WITH_EXCEPT_START", "POP_TOP"):
+                continue
+            restorer = self.handler(first.offset)
+            # An exception of the `try` body reaches the restorer too, but only through `first`.
+            body = [
+                item
+                for item in self.instructions
+                if self._first_handler_among(item, first.offset, restorer) == restorer
+            ]
+            if not any(item.opname in _EXCEPT_TESTS and self.handler(item.offset) == restorer for item in body):
+                yield from body
+
+    def _first_handler_among(self, instruction: dis.Instruction, *candidates: int | None) -> int | None:
+        """Return the first of the candidates that an instruction's exception reaches if every handler passes it on."""
+        handler = self.handler(instruction.offset)
+        visited = set()
+        while handler is not None and handler not in candidates and handler not in visited:
+            visited.add(handler)
+            handler = self.handler(handler)
+        return handler
+
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def finally_offsets(code: CodeType) -> frozenset[int]:
+    """Return the offsets that belong to a `finally` clause.
+
+    The compiler copies such a clause for each way out of its `try`. All copies have the same positions in the source.
+    """
+    bytecode = _Bytecode(code)
+    originals = {(item.opname, item.positions) for item in bytecode.finally_instructions()}
+    ends = [*(item.offset for item in bytecode.instructions[1:]), len(code.co_code)]
+    return frozenset(
+        offset
+        for item, end in zip(bytecode.instructions, ends, strict=True)
+        if (item.opname, item.positions) in originals
+        for offset in range(item.offset, end, 2)  # a frame that is calling may point into the instruction's cache
+    )
+
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def fallible_offsets(code: CodeType) -> frozenset[int]:
+    """Return the offsets of the instructions that may fail anyway, except for the calls of `__exit__`.
+
+    The compiler covers these with the right handlers. It does not do so for all others, such as a loop's backward jump
+    (CPython issues 130279 and 139622).
+    """
+    instructions = list(dis.get_instructions(code))
+    exit_positions = {item.positions for item in instructions if item.opname == "WITH_EXCEPT_START"}
+    return frozenset(
+        item.offset
+        for item in instructions
+        if item.opname.startswith(_FALLIBLE_OPERATIONS)
+        and not item.opname.startswith("CALL_INTRINSIC")
+        and item.positions not in exit_positions
+    )
+
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def unsafe_jump_offsets(code: CodeType) -> frozenset[int]:
+    """Return the backward jumps at which Python 3.11 would give an exception from another thread to the wrong handler.
+
+    It raises the exception after the jump, and looks up the handler at the instruction before the jump's target. If a
+    loop is the first thing in a `try`, that instruction is outside of the `try`.
+    """
+    bytecode = _Bytecode(code)
+    return frozenset(
+        jump.offset
+        for jump in bytecode.instructions
+        if "JUMP_BACKWARD" in jump.opname and bytecode.handler(jump.argval - 2) != bytecode.handler(jump.argval)
+    )
