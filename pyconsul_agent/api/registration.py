@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import ipaddress
 import logging
 import math
 import os
-import socket
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
 from typing import TYPE_CHECKING, Any, Self
-from urllib.parse import urlsplit
 
 from pyconsul_agent.api.agent import check_update
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
@@ -22,13 +19,14 @@ from pyconsul_agent.api.errors import APIError, NotFound, PermissionDenied, Requ
 from pyconsul_agent.api.failover import HOME_POSITION, LEADER_PATH, pin_to_agent
 from pyconsul_agent.api.health import Status
 from pyconsul_agent.api.interrupts import uninterrupted
+from pyconsul_agent.api.locality import is_local_agent
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.placement import Placement
+from pyconsul_agent.api.self_check import STARTING, STARTUP_POLL_S, SelfCheck
 from pyconsul_agent.api.shared_status import SharedStatus
 from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.env.loopback import can_listen_on
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
@@ -51,21 +49,6 @@ _WARNED_NAMES: BoundedCache[str, None] = BoundedCache(WARNED_NAMES_MAX)
 """The services whose missing address this process has logged."""
 
 
-def _is_local(url: str) -> bool:
-    """Return whether a URL is known to lead to this machine or container. It resolves no name, which could block."""
-    host = urlsplit(url).hostname or ""
-    try:
-        address = ipaddress.ip_address(host)
-    except ValueError:
-        return host in ("localhost", socket.gethostname().lower())
-    if address.is_loopback or address.is_unspecified:
-        return True
-    try:
-        return can_listen_on(host)
-    except OSError:  # for example, a system without IPv6
-        return False
-
-
 class _RegistrationBase:
     """The logic shared by the async and blocking registrations."""
 
@@ -79,6 +62,9 @@ class _RegistrationBase:
         self._retries_at_start = retry
         self._status = SharedStatus()
         self._workers: Workers | None = None
+        self._self_check: SelfCheck | None = None
+        self._reported_verdict: object = None
+        """The verdict of `_self_check` at the last heartbeat."""
         self._is_withdrawn = self._is_handed_over = self._is_failing = False
         self._logged_refusals: set[type[ConsulError]] = set()
         """The kinds of refusal that were logged since the last success."""
@@ -89,7 +75,7 @@ class _RegistrationBase:
         """The ID of the process that maintains the registration, or 0 outside the `with` block."""
 
     def __repr__(self) -> str:
-        return f"<Registration {self.id!r} {self._status.get()[0]}>"
+        return f"<Registration {self.id!r} {self._current_status()[0]}>"
 
     def share(self, workers: Workers) -> None:
         """Share the registration with other workers, so that it remains until the last worker exits.
@@ -99,6 +85,20 @@ class _RegistrationBase:
         """
         self._workers = workers
         self._retries_at_start = True
+
+    def check_serving(self) -> None:
+        """Report the service as critical unless it serves. `WebService` calls this before entering the block."""
+        if self._caller.connection is not None and self._definition["Port"]:
+            self._self_check = SelfCheck(self._caller.connection, self._definition)
+
+    def _verdict(self) -> tuple[Status, str] | None:
+        return None if self._self_check is None else self._self_check.verdict
+
+    def _current_status(self) -> tuple[Status, str]:
+        """Return the status that the program has set, unless its own check has found a worse one."""
+        status = self._status.get()
+        verdict = self._verdict()
+        return verdict if verdict is not None and verdict[0] == "critical" != status[0] else status
 
     def hand_over(self) -> None:
         """Keep the service registered if the server is only replacing this worker.
@@ -139,10 +139,15 @@ class _RegistrationBase:
         try:
             if self._workers is not None and await self._workers.join(self._caller, self._registration_body()):
                 self._status.move_to(self._workers)
+            if self._self_check is not None:
+                records = None if self._workers is None else self._workers.check_records
+                await self._self_check.prepare(self._caller, records)
             if self._retries_at_start:
                 await shielded(self._caller, self._register_if_possible(), IN_FLIGHT_S)
             else:
                 await shielded(self._caller, self._register(self._caller), IN_FLIGHT_S)
+            if self._self_check is not None:
+                self._self_check.start(lambda: self._may_register)
         except APIError:  # rejected, so any service with this ID belongs to another program
             self._pid = 0
             with self._leave_workers():
@@ -154,7 +159,7 @@ class _RegistrationBase:
 
     def _warn_of_missing_address(self) -> None:
         connection = self._caller.connection
-        if connection is None or connection.unix_path or _is_local(connection.url):
+        if connection is None or self._self_check is not None or is_local_agent(connection):
             return
         name = self._definition["Name"]
         if self._definition["Port"] and not self._definition["Address"] and name not in _WARNED_NAMES:
@@ -222,7 +227,7 @@ class _RegistrationBase:
             deployment.save()
 
     def _registration_body(self) -> dict[str, Any]:
-        return {**self._definition, "Check": {**self._check, "Status": self._status.get()[0]}}
+        return {**self._definition, "Check": {**self._check, "Status": self._current_status()[0]}}
 
     def _connection_headers(self) -> object:
         connection = self._caller.connection
@@ -236,7 +241,8 @@ class _RegistrationBase:
         for _ in range(UPDATES_MAX):
             if not self._is_maintained:
                 return
-            status = self._status.get()
+            self._reported_verdict = self._verdict()
+            status = self._current_status()
             update = check_update(self._check["CheckID"], *status, {"timeout": timeout_s})
             try:
                 with pin_to_agent(self._placement.agent):
@@ -246,7 +252,7 @@ class _RegistrationBase:
                     await shielded(caller, self._reregister(caller, timeout_s), IN_FLIGHT_S)
                 elif not isinstance(error, NotFound):  # a forked child cannot know whether its parent has removed it
                     raise
-            if self._status.get() == status:
+            if self._current_status() == status:
                 return
 
     async def _reregister(self, caller: Caller, timeout_s: float | None) -> None:
@@ -297,13 +303,16 @@ class _RegistrationBase:
             await self._deregister(self._caller)
 
     async def _wait_for_renewal(self, caller: Caller) -> None:
-        """Wait for one renewal interval, returning early after a failure, a failover or a change of the token file."""
-        poll_count = max(math.ceil(self._interval_s / POLL_S), 1)
+        """Wait for one renewal interval, or until a failure, a failover, a new verdict or a new token."""
+        poll_s = STARTUP_POLL_S if self._verdict() == STARTING and not self._is_failing else POLL_S
+        poll_count = max(math.ceil(self._interval_s / poll_s), 1)
         for _ in range(poll_count):
             await caller.pause(self._interval_s / poll_count)
             if self._is_failing or self._last_credentials != self._connection_headers():
                 return
             if self._placement.agent != HOME_POSITION or self._placement.has_moved:
+                return
+            if self._is_maintained and self._verdict() != self._reported_verdict:
                 return
 
     def _note_failure(self, error: ConsulError) -> None:
@@ -328,6 +337,8 @@ class _RegistrationBase:
 
     async def _exit(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Deregister at the end of the block, unless another worker takes over."""
+        if self._self_check is not None:
+            self._self_check.stop()
         if self._is_handed_over and self._workers is not None:
             self._is_handed_over = await self._workers.wait_for_reload(self._caller)
         await self._deregister(self._caller, timeout_s)

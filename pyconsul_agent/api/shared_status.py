@@ -39,11 +39,11 @@ class InheritedRecord:
 
 
 class SharedStatus:
-    """A check status and output shared between processes. The status is initially passing."""
+    """A check status and output shared between processes."""
 
-    def __init__(self) -> None:
+    def __init__(self, initial: tuple[Status, str] = ("passing", "")) -> None:
         self._record: Record = InheritedRecord()
-        self._last_known_status: tuple[Status, str] = ("passing", "")
+        self._last_known_status: tuple[Status, str] = initial
         self._is_set = False
 
     def move_to(self, record: Record) -> None:

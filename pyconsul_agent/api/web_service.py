@@ -42,6 +42,7 @@ ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
 DEREGISTER_TIMEOUT_S = 2.0
 """How long deregistration may delay a stop signal if the agent does not respond."""
+PYTEST_PLUGIN = "pyconsul_agent.pytest_plugin"
 _CLIENT_SWAP_LOCK = threading.Lock()
 
 
@@ -55,6 +56,9 @@ class WebService(Generic[C, R]):
     so a test can import the application first and set the Consul address later. If Consul is unavailable at startup,
     the application starts anyway and is registered later. Under WSGI, the type is `WebService[sync.Consul,
     sync.Registration]`.
+
+    Without `checks`, the instance requests its own page `/`, and is critical while that is refused or fails with a
+    server error. With `checks=[]`, it has only its heartbeat.
 
     Example::
 
@@ -74,7 +78,7 @@ class WebService(Generic[C, R]):
         meta: Mapping[str, str] | None = None,
         ttl: Duration = 15.0,
         connect: bool = False,
-        checks: Sequence[Check] = (),
+        checks: Sequence[Check] | None = None,
         url: str | Sequence[str] = "",
         token: str = "",
         tls: ssl.SSLContext | None = None,
@@ -95,8 +99,9 @@ class WebService(Generic[C, R]):
             "meta": meta,
             "ttl": ttl,
             "connect": connect,
-            "checks": checks,
+            "checks": () if checks is None else checks,
         }
+        self._has_default_check = checks is None
         self._lifespan_state: tuple[Any, Any] | None = None
         self._wsgi_state: tuple[Any, Any] | None = None
         self._fallback_client: tuple[Connection, blocking.Consul] | None = None
@@ -166,6 +171,10 @@ class WebService(Generic[C, R]):
             fallback[1]._directory.shared_prefix = state[0]._directory.shared_prefix
         return fallback[1]
 
+    def _expects_server(self) -> bool:
+        """Return whether to request the application's page. In pytest's own process, test clients open no port."""
+        return self._has_default_check and PYTEST_PLUGIN not in sys.modules
+
     def _connection_settings(self) -> Connection:
         return with_fallbacks(os.environ, self._url, self._token, self._tls)
 
@@ -184,6 +193,8 @@ class WebService(Generic[C, R]):
             registration = consul.registered(self.name, **self._definition)
             workers = Workers(connection.url, registration.id)
             registration.share(workers)
+            if self._expects_server():
+                registration.check_serving()
             async with registration:
                 consul._directory.shared_prefix = workers.tables_prefix
                 self._lifespan_state = (consul, registration)
@@ -230,7 +241,9 @@ class WebService(Generic[C, R]):
         Use this with Flask or in Django's `wsgi.py`. A background thread sends heartbeats, and the service is
         deregistered at shutdown.
         """
-        consul, registration, signals = self._open.enter_context(self._hold_registration())
+        consul, registration, signals = self._open.enter_context(
+            self._hold_registration(checks_serving=self._expects_server())
+        )
         self._close_at_exit()
         if (util := sys.modules.get("multiprocessing.util")) is not None:
             util.Finalize(None, self._exit, exitpriority=0)  # its children, such as granian's workers, skip `atexit`
@@ -247,7 +260,7 @@ class WebService(Generic[C, R]):
         """
         if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
-        with self._hold_registration() as (consul, registration, _):
+        with self._hold_registration(checks_serving=False) as (consul, registration, _):
             self._lifespan_state = (consul, registration)
             try:
                 yield
@@ -277,12 +290,16 @@ class WebService(Generic[C, R]):
             fallback[1].close()
 
     @contextmanager
-    def _hold_registration(self) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
+    def _hold_registration(
+        self, *, checks_serving: bool
+    ) -> Iterator[tuple[blocking.Consul, BlockingRegistration, StopSignals]]:
         connection = self._connection_settings()
         with blocking.Consul.of(connection, timeout=self._timeout, limits=self._limits) as consul:
             registration = consul.registered(self.name, **self._definition)
             workers = Workers(connection.url, registration.id)
             registration.share(workers)
+            if checks_serving:
+                registration.check_serving()
             with registration, _deregister_on_signal(connection, registration, workers) as signals:
                 consul._directory.shared_prefix = workers.tables_prefix
                 yield consul, registration, signals

@@ -1,7 +1,7 @@
 """Tracks the worker processes on a host that share a registration, so that only the last one deregisters.
 
 Each worker holds a shared lock on a file, which the kernel releases no matter how the process exits. The file also
-stores the workers' health status, and the time at which the last gunicorn worker joined.
+stores the workers' health status, the time at which the last gunicorn worker joined, and the state of their own check.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.deployment import NOTE_SUFFIX, Deployment, namespace
 from pyconsul_agent.api.gunicorn_master import find_master, uptime_s
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX
+from pyconsul_agent.api.shared_status import RECORD_BYTES_MAX, Record
 from pyconsul_agent.env.temporary import mark_as_used
 
 try:
@@ -42,6 +42,22 @@ SUPERVISORS = ("gunicorn.workers.", "uvicorn._subprocess", "uvicorn.supervisors.
 """Modules whose presence on the stack shows that this process is a worker that is replaced when it exits."""
 _JOIN_TIME = struct.Struct("<d")
 """The uptime at which the last worker joined. In the lock file, it follows the status record."""
+_SCHEDULE_OFFSET = RECORD_BYTES_MAX + _JOIN_TIME.size
+_VERDICT_OFFSET = RECORD_BYTES_MAX + 64
+
+
+class _FileRecord:
+    """A `Record` at an offset of the workers' lock file."""
+
+    def __init__(self, workers: Workers, offset: int) -> None:
+        self._workers = workers
+        self._offset = offset
+
+    def read(self) -> bytes:
+        return self._workers.read(self._offset)
+
+    def write(self, data: bytes) -> None:
+        self._workers.write(data, self._offset)
 
 
 class Workers:
@@ -154,10 +170,15 @@ class Workers:
 
     def _last_join_time(self) -> float:
         """Return the uptime at which the last worker joined, or infinity if that is unknown."""
-        data = self.read(RECORD_BYTES_MAX)
-        if len(data) != _JOIN_TIME.size:
-            return math.inf
-        return float(_JOIN_TIME.unpack(data)[0])
+        data = self.read(RECORD_BYTES_MAX).ljust(_JOIN_TIME.size, b"\0")
+        return float(_JOIN_TIME.unpack_from(data)[0]) or math.inf
+
+    @property
+    def check_records(self) -> tuple[Record, Record] | None:
+        """The records for the verdict and the schedule of `SelfCheck`, or None if there is no lock file."""
+        if self._held is None:
+            return None
+        return _FileRecord(self, _VERDICT_OFFSET), _FileRecord(self, _SCHEDULE_OFFSET)
 
     @property
     def tables_prefix(self) -> str:

@@ -3,6 +3,7 @@
 import pytest
 
 from pyconsul_agent import APIError, Consul, NoAnswer, PermissionDenied, sync
+from pyconsul_agent.api import locality
 from pyconsul_agent.api import registration as registration_module
 from pyconsul_agent.api.errors import TokenNotFound
 from pyconsul_agent.api.placement import Placement
@@ -94,7 +95,7 @@ def test_port_without_an_address_at_a_remote_agent_is_logged_once(url, options, 
         raise PermissionDenied("Permission denied", 403)
 
     monkeypatch.setattr(Placement, "register", refuse_without_sending)
-    monkeypatch.setattr(registration_module, "can_listen_on", lambda address: address == "192.0.2.7")
+    monkeypatch.setattr(locality, "can_listen_on", lambda address: address == "192.0.2.7")
     monkeypatch.setattr("socket.gethostname", lambda: "Own.invalid")
     monkeypatch.setattr(registration_module, "_WARNED_NAMES", BoundedCache(1))
     for _ in range(2):

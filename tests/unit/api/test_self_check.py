@@ -1,0 +1,211 @@
+"""A default `WebService` passes only while it serves."""
+
+import http.server
+import socket
+import ssl
+import sys
+import tempfile
+import threading
+from contextlib import ExitStack, closing, contextmanager
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent import WebService, pytest_plugin
+from pyconsul_agent.api import registration, self_check, self_request, web_service
+from tests.support.certificates import ServerFiles
+from tests.support.waiting import PATIENCE_S, eventually, wait_for
+
+ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT_TOKEN, "agent": ROOT_TOKEN}}
+
+
+@pytest.fixture(autouse=True)
+def outside_pytest(monkeypatch, tmp_path):
+    """Run the check as in a server's process, but faster."""
+    monkeypatch.setattr(web_service, "PYTEST_PLUGIN", "no such module")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(registration, "POLL_S", 0.02)
+    for name in ("INTERVAL_S", "RETRY_S", "STARTUP_POLL_S", "STARTUP_S"):
+        monkeypatch.setattr(self_check, name, 0.02)
+    monkeypatch.setattr(self_check, "IDLE_RATIO", 0)
+    monkeypatch.setattr(self_check, "LOOKUP_TIMEOUT_S", PATIENCE_S)
+
+
+class Site(http.server.ThreadingHTTPServer):
+    """A server that responds with `statuses` in turn, and then repeats the last one. None means no response."""
+
+    def __init__(self, host, statuses):
+        super().__init__((host, 0), Page, bind_and_activate=False)
+        self.socket.bind((host, 0))  # until `serving`, the port refuses connections
+        self.port = self.socket.getsockname()[1]
+        self.statuses = statuses
+        self.hosts = []
+
+    @contextmanager
+    def serving(self):
+        self.server_activate()
+        threading.Thread(target=self.serve_forever, args=[0.01]).start()
+        try:
+            yield self
+        finally:
+            self.shutdown()
+
+    def await_requests(self, count):
+        total = len(self.hosts) + count
+        wait_for(lambda: len(self.hosts) >= total, "requests of the check")
+
+
+class Page(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        statuses = self.server.statuses
+        status = statuses.pop(0) if len(statuses) > 1 else statuses[0]
+        self.server.hosts.append(self.headers["Host"])
+        if status is None:
+            self.rfile.read()
+        else:
+            self.send_response(status)
+            self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
+@contextmanager
+def worker(consul, site, **options):
+    with closing(WebService("web", id="web", port=site.port, url=consul.url, **options)) as service:
+        service.wsgi(None)
+        yield service
+
+
+def heartbeat(consul):
+    check = consul.client.agent.checks()["service:web"]
+    return check.status, check.output
+
+
+def await_status(consul, status, words=""):
+    wait_for(lambda: (found := heartbeat(consul))[0] == status and words in found[1], f"{status} {words}")
+
+
+@pytest.fixture
+def site(consul):
+    with Site(consul.http.host, [200]) as site:
+        yield site
+
+
+def test_instance_follows_its_server(consul, site, caplog):
+    with worker(consul, site) as service:
+        assert heartbeat(consul)[0] == "critical"
+        await_status(consul, "critical", f"{consul.http.host}:{site.port} refuses connections")
+        with site.serving():
+            await_status(consul, "passing")
+            site.statuses = [500]
+            await_status(consul, "critical", "fails with status 500")
+            service.registration.set_status("warning", "low on disk")
+            assert heartbeat(consul)[0] == "critical"
+            site.statuses = [200]
+            await_status(consul, "warning", "low on disk")
+            assert list(consul.client.agent.checks()) == ["service:web"]
+    assert "web is not in discovery: GET /" in caplog.text
+
+
+async def test_asynchronous_application_follows_its_server(consul, site):
+    async def has_status(status):
+        return (await consul.client.agent.health("web")).status == status
+
+    async with WebService("web", id="web", port=site.port, url=consul.url).lifespan():
+        assert await has_status("critical")
+        with site.serving():
+            await eventually(lambda: has_status("passing"))
+            site.statuses = [503]
+            await eventually(lambda: has_status("critical"))
+
+
+@pytest.mark.parametrize("status", [301, 400, 401, 404, 429, 501, None])
+def test_page_without_a_server_error_passes(consul, site, status, monkeypatch):
+    monkeypatch.setattr(self_request, "RESPONSE_TIMEOUT_S", 0.05 if status is None else PATIENCE_S)
+    site.statuses = [status]
+    with site.serving(), worker(consul, site):
+        await_status(consul, "passing")
+        site.await_requests(self_check.FAILURES_MIN + 1)
+        assert heartbeat(consul)[0] == "passing"
+
+
+def test_occasional_errors_do_not_count(consul, site, caplog):
+    site.statuses = [200, 500, 500, 200, 500, 500, 200]
+    with site.serving(), worker(consul, site):
+        site.await_requests(8)
+    assert "not in discovery" not in caplog.text
+
+
+def test_server_errors_are_noticed_over_https(consul, site, tmp_path):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    files = ServerFiles(tmp_path)
+    context.load_cert_chain(files.certificate, files.key)
+    site.socket = context.wrap_socket(site.socket, server_side=True)
+    with site.serving(), worker(consul, site):
+        await_status(consul, "passing")
+        site.statuses = [500]
+        await_status(consul, "critical", "status 500")
+
+
+def test_port_with_another_protocol_is_no_evidence():
+    def greet():
+        for _ in ("HTTP", "HTTPS"):
+            with listener.accept()[0] as connection:
+                connection.sendall(b"220 ready\r\n")
+
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        (thread := threading.Thread(target=greet)).start()
+        request = self_request.SelfRequest(listener.getsockname()[1], only_connects=False)
+        assert request.send("127.0.0.1") is self_request.Outcome.UNKNOWN
+        thread.join()
+
+
+def test_django_is_asked_by_an_allowed_name(consul, site, monkeypatch):
+    settings = SimpleNamespace(configured=True, ALLOWED_HOSTS=[".shop.example"])
+    monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
+    with site.serving(), worker(consul, site):
+        site.await_requests(1)
+    assert set(site.hosts) == {"shop.example"}
+
+
+def test_heartbeat_alone_needs_no_server(consul, site, monkeypatch):
+    with worker(consul, site, checks=[]):
+        assert heartbeat(consul)[0] == "passing"
+    with WebService("web", id="web", port=site.port, url=consul.url).running():
+        assert heartbeat(consul)[0] == "passing"
+    monkeypatch.setattr(web_service, "PYTEST_PLUGIN", pytest_plugin.__name__)
+    with worker(consul, site):
+        assert heartbeat(consul)[0] == "passing"
+
+
+def test_new_worker_adopts_the_verdict(consul, site, monkeypatch):
+    site.statuses = [500]
+    with site.serving(), ExitStack() as workers:
+        workers.enter_context(worker(consul, site))
+        await_status(consul, "critical", "status 500")
+        workers.enter_context(worker(consul, site))
+        assert "status 500" in heartbeat(consul)[1]
+
+
+def test_replacement_of_the_only_worker_keeps_the_instance_passing(consul, site, monkeypatch):
+    with site.serving():
+        with worker(consul, site) as service:
+            await_status(consul, "passing")
+            service.registration._is_handed_over = True
+        site.statuses = [None]  # the new worker is still importing the application
+        with worker(consul, site):
+            assert heartbeat(consul)[0] == "passing"
+
+
+@pytest.mark.consul(acl=ACL)
+def test_token_needs_no_permission_beyond_its_service(consul, site, caplog):
+    consul.client.acl.create_policy("web", 'service "web" { policy = "write" }')
+    token = consul.client.acl.create_token(policies=["web"])
+    with worker(consul, site, token=token.secret):
+        await_status(consul, "passing")
+        assert "cannot check that it listens there" in caplog.text
+        site.statuses = [500]
+        with site.serving():
+            await_status(consul, "critical", "status 500")
