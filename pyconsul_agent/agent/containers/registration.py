@@ -19,7 +19,6 @@ from pyconsul_agent.agent.containers.description import (
     AddressMode,
     ContainerService,
     container_services,
-    failing_state,
     healthcheck_result,
 )
 from pyconsul_agent.backoff import backoff_s
@@ -143,8 +142,6 @@ class ContainerRegistrar:
         """The engine's last response for each running container."""
         self._last_errors: dict[str, str] = {}
         """The last error for each container, so that it is logged only once."""
-        self._failing_states: dict[str, str] = {}
-        """The logged state of each running container that is paused or unhealthy."""
 
     async def run(self) -> None:
         """Watch the Docker Engine and keep the services in sync, until cancelled."""
@@ -208,7 +205,6 @@ class ContainerRegistrar:
         """
         services_by_id: dict[str, ContainerService] = {}
         refusals: dict[str, str] = {}
-        unchecked_ids: dict[str, list[str]] = {}
         verdicts: dict[str, tuple[str, str]] = {}
         earlier_details = self._container_details
         self._container_details = await self._inspect_containers(changed_ids)
@@ -218,19 +214,17 @@ class ContainerRegistrar:
             except (ValueError, LookupError, TypeError) as error:
                 refusals[identity] = f"{container.get('Name', '')}: {error}"
                 continue
-            unchecked_ids[identity] = [service.service.id for service in services if not service.checks]
             for service in services:
                 if (name := service.service.id) in services_by_id:
                     refusals[name] = f"{name}: several ports or containers have this SERVICE_ID, only one is registered"
                 services_by_id[name] = service
                 verdicts.pop(name, None)
                 # A remembered response is no evidence, so it must not keep the check from expiring.
-                if service.follows_healthcheck and container is not earlier_details.get(identity):
+                if service.healthcheck_id and container is not earlier_details.get(identity):
                     verdicts[name] = healthcheck_result(container)
         self._log_refusals(refusals)
         await self._sync_services(services_by_id)
         self._report_verdicts(verdicts, services_by_id)
-        self._log_failing_containers(unchecked_ids)
 
     def _report_verdicts(
         self, verdicts: Mapping[str, tuple[str, str]], desired: Mapping[str, ContainerService]
@@ -240,7 +234,7 @@ class ContainerRegistrar:
             if self._known_services.get(name) != desired[name]:
                 continue  # its registration was refused, so a check with this ID is not the container's
             try:
-                self._registry.update_ttl(f"service:{name}", status, output)
+                self._registry.update_ttl(desired[name].healthcheck_id, status, output)
             except ValueError:  # no TTL check has this ID
                 self._log.warn("a container's check was removed or replaced, and is registered again", service=name)
                 self._tokens_used[name] = None
@@ -322,23 +316,6 @@ class ContainerRegistrar:
             raise PermissionDenied(reason)
 
         return refuse
-
-    def _log_failing_containers(self, unchecked_ids: Mapping[str, list[str]]) -> None:
-        """Warn when a container becomes paused or unhealthy. `unchecked_ids` has its services that lack a check."""
-        logged_states, self._failing_states = self._failing_states, {}
-        for identity, service_ids in unchecked_ids.items():
-            container = self._container_details[identity]
-            registered_ids = [name for name in service_ids if name in self._known_services]
-            if registered_ids and (state := failing_state(container)):
-                self._failing_states[identity] = state
-                if logged_states.get(identity) != state:
-                    self._log.warn(
-                        "container is paused or unhealthy, but its services have no check and still count as healthy; "
-                        "add a SERVICE_CHECK_* label",
-                        container=container["Name"].lstrip("/"),
-                        state=state,
-                        services=" ".join(registered_ids),
-                    )
 
     def _log_refusals(self, refusals: Mapping[str, str]) -> None:
         for name, text in refusals.items():

@@ -59,8 +59,9 @@ def test_host_network_container_uses_declared_ports():
 def test_labels_override_environment():
     registrations = derive_services(
         ports={"80/tcp": 8000, "443/tcp": 4443, "22/tcp": 2222},
-        environ={"SERVICE_NAME": "other", "SERVICE_REGION": "us2"},
+        environ={"SERVICE_NAME": "other", "SERVICE_REGION": "us1"},
         labels={
+            "SERVICE_REGION": "us2",
             "SERVICE_NAME": "shop", "SERVICE_443_NAME": "shop-tls", "SERVICE_443_ID": "tls.1",
             "SERVICE_TAGS": r"www,a\,b", "SERVICE_22_IGNORE": "true",
         },
@@ -68,6 +69,15 @@ def test_labels_override_environment():
     assert brief(registrations) == [("tls.1", "shop-tls", "", 4443), ("n1:web.0:80", "shop-80", "", 8000)]
     assert registrations[0].service.tags == ("www", "a,b")
     assert registrations[0].service.meta["region"] == "us2"
+
+
+def test_variables_describe_the_service_but_never_become_metadata():
+    environ = {"SERVICE_80_NAME": "shop", "SERVICE_TAGS": "www", "SERVICE_ID": "shop.1", "SERVICE_CHECK_TCP": "true"}
+    environ |= {"SERVICE_SALT": "pepper", "SERVICE_80_HOOK": "https://hooks.example/a", "NAME": "other"}
+    (found,) = derive_services(ports={"80/tcp": 8000}, environ=environ, labels={"SERVICE_TEAM": "blue"})
+    assert (found.service.id, found.service.service, found.service.tags) == ("shop.1", "shop", ("www",))
+    assert found.checks[0].tcp == "10.0.0.1:8000"
+    assert found.service.meta == {"team": "blue", "external-source": "docker", "container": "web.0"}
 
 
 def test_udp_port_gets_one_udp_tag():
@@ -381,33 +391,39 @@ def test_ipv6_only_container_uses_ipv6_address(others, address):
     assert (registration.service.address, registration.service.port) == (address, 80)
 
 
-def test_paused_or_unhealthy_container_without_check_is_logged_once_per_transition(tmp_path):
-    async def scenario(engine, registry, log):
-        engine.run("checked", ports={"81/tcp": 81}, labels={"SERVICE_CHECK_TCP": "true"})
-        engine.run("portless")
-        await until(lambda: len(registry.services) == 2)
-        for name in ("checked", "portless", "web.0"):
-            engine.change_state(name, "pause", Paused=True)
-        await until(lambda: log.lines)
-        engine.change_state("web.0", "unpause", Paused=False)
-        engine.run("db", ports={"5432/tcp": 5432})
-        await until(lambda: len(registry.services) == 3)
-        engine.change_state("web.0", "pause", Paused=True)
-        await until(lambda: len(log.lines) == 2)
-        engine.change_state("db", "health_status: unhealthy", Health={"Status": "unhealthy"})
-        await until(lambda: len(log.lines) >= 3)
-        paused = {"container": "web.0", "state": "paused", "services": "n1:web.0:80"}
-        unhealthy = {"container": "db", "state": "unhealthy", "services": "n1:db:5432"}
-        assert [pairs for _, _, pairs in log.lines] == [paused, paused, unhealthy]
-        assert len(registry.services) == 3
+@pytest.mark.parametrize(
+    ("state", "labels", "reports"),
+    [
+        ({}, {}, []),
+        ({"Health": {"Status": ""}}, {}, []),
+        ({"Health": {"Status": "healthy"}}, {}, [("", "passing")]),
+        ({"Health": {"Status": "starting"}}, {}, [("", "critical")]),
+        ({"Health": {"Status": "unhealthy"}}, {}, [("", "critical")]),
+        ({"Paused": True}, {}, [("", "critical")]),
+        ({"Paused": True}, {"SERVICE_CHECK_TCP": "true"}, [(":docker", "critical")]),
+        ({"Paused": True, "Health": {"Status": "unhealthy"}}, {"SERVICE_CHECK_HEALTHCHECK": "false"}, []),
+    ],
+)
+def test_container_follows_dockers_verdict_unless_it_opts_out(state, labels, reports):
+    async def get(path):
+        details = {**container("web", ports={"80/tcp": 80}, labels=labels), "State": {"Running": True, **state}}
+        return [{"Id": "id-web"}] if path == "/containers/json" else details
 
-    run_with_registrar(tmp_path, scenario, Registry())
+    registry = Registry()
+    engine = SimpleNamespace(get=get)
+    run_async(
+        ContainerRegistrar(engine, registry, Recorder(), "published", node="n1", address="10.0.0.1").sync_services()
+    )
+    assert list(registry.services) == ["n1:web:80"]
+    assert [report[:2] for report in registry.reports] == [
+        (f"service:n1:web:80{end}", status) for end, status in reports
+    ]
 
 
 HEALTHCHECK_LABEL = {"SERVICE_CHECK_HEALTHCHECK": "true"}
 
 
-def test_healthcheck_label_must_be_true_and_yields_to_other_checks():
+def test_healthcheck_label_must_be_true_and_adds_to_other_checks():
     def derive(**labels):
         (registration,) = derive_services(ports={"80/tcp": 8000}, labels=labels)
         return registration
@@ -416,7 +432,7 @@ def test_healthcheck_label_must_be_true_and_yields_to_other_checks():
     assert derive(SERVICE_CHECK_HEALTHCHECK="false").checks == ()
     assert derive(SERVICE_80_CHECK_HEALTHCHECK="false", **HEALTHCHECK_LABEL).checks == ()
     with_http = derive(SERVICE_CHECK_HTTP="/", **HEALTHCHECK_LABEL)
-    assert (with_http.follows_healthcheck, with_http.ignored) == (False, ("SERVICE_CHECK_HEALTHCHECK",))
+    assert [check.check_id for check in with_http.checks] == ["service:n1:web.0:80", "service:n1:web.0:80:docker"]
     with pytest.raises(ValueError, match="SERVICE_CHECK_HEALTHCHECK must be true or false"):
         derive(SERVICE_CHECK_HEALTHCHECK="curl /")
 

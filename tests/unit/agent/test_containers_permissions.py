@@ -99,8 +99,8 @@ def derive_service(variables=(), labels=None):
     ],
     ids=lambda variable: variable[:24],
 )
-def test_secret_like_variable_is_omitted_from_metadata(variable):
-    assert derive_service([variable, "SERVICE_REGION=north"]).service.meta == {
+def test_variable_is_omitted_from_metadata(variable):
+    assert derive_service([variable], {"SERVICE_REGION": "north"}).service.meta == {
         "region": "north",
         "container": "web",
         **SOURCE_META,
