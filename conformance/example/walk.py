@@ -6,9 +6,7 @@ the reason. The backend determines where the agents run. Run it with `scripts/cl
 
 from __future__ import annotations
 
-import json
 import re
-from functools import partial
 
 from conformance.example import console as p
 from conformance.example.backend import PATIENCE_S, http
@@ -193,17 +191,10 @@ class Walk(Probe):
             answer = stream.recv(4096)
         assert b"Seq\x07" in answer and b"Error\xa0" in answer, f"answer is {answer!r}"
 
-    def _clean_up_dead_servers(self, enabled: bool) -> None:
-        call_autopilot = partial(
-            http, self.at.outside(CLIENT), self.at.public.http, "/v1/operator/autopilot/configuration"
-        )
-        call_autopilot(method="PUT", body=json.dumps(call_autopilot() | {"CleanupDeadServers": enabled}).encode())
-
     def kill_a_server(self) -> None:
         """Kill one of the three servers, and check how the cluster reacts."""
         leader = self.leader()
         victim = next(name for name in SERVERS if name != leader)
-        self._clean_up_dead_servers(False)  # otherwise autopilot might remove the server before we see it fail
         self.at.kill(victim)
 
         def failed() -> None:
@@ -212,7 +203,6 @@ class Walk(Probe):
             self._assert_equal([check["Status"] for check in checks if check["CheckID"] == "serfHealth"], ["critical"])
 
         self.soon(f"4 {victim} is killed: member failed, serfHealth critical", failed)
-        self._clean_up_dead_servers(True)
 
         def goes_on() -> None:
             assert self.leader() == leader, f"leader is now {self.leader()}"

@@ -105,7 +105,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._state_watch = StateWatch(core.raft, core.log, lambda: self._rpc.abort_callers())
         self._readiness = ServerReadiness(core.raft, self._state_watch)
         session_timers = SessionTimers()
-        self._autopilot = make_autopilot(core, is_enrolled=enrolling is not None)
+        self._autopilot = make_autopilot(core)
         consistency = Consistency(core.raft, lambda: self._leader.ready, self._leader_wait)
         self._forwarder = Forwarder(core.pool, core.raft, core.directory, core.meters.rpc.record_cross_dc)
         self._quota = self._make_quota(core)

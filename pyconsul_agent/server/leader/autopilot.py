@@ -79,14 +79,11 @@ class Autopilot:
         force_leave: Callable[[str], Awaitable[None]],
         config: Callable[[], AutopilotConfig],
         has_sessions: Callable[[str], bool] = lambda node: False,
-        keeps_voters: bool = False,
     ) -> None:
         """Create the autopilot.
 
-        `has_sessions` returns whether a node has sessions that outlive its failure (see `session_ttl`). With
-        `keeps_voters`, a dead voter is removed only if that makes the quorum smaller (see `quorum_reducing_removals`).
+        `has_sessions` returns whether a node has sessions that outlive its failure (see `session_ttl`).
         """
-        self._keeps_voters = keeps_voters
         self._raft = raft
         self._membership = membership
         self._pool = pool
@@ -237,9 +234,7 @@ class Autopilot:
 
     def _removable_servers(self, configuration: Configuration, known_servers: Mapping[str, ServerInfo]) -> Removals:
         dead_servers = removable_servers(configuration, known_servers, self._config())
-        if self._keeps_voters:
-            return quorum_reducing_removals(dead_servers, configuration, known_servers)
-        return dead_servers
+        return quorum_reducing_removals(dead_servers, configuration, known_servers)
 
     async def _remove_failed(self, name: str, server_id: str) -> None:
         """Mark a server as `left`, removing it from raft and the catalog, or only from raft if it has lasting sessions.
@@ -269,6 +264,8 @@ def quorum_reducing_removals(
     The quorum is two whether there are two voters or three. If a dead third server keeps its vote, it can return with
     its data and form a quorum with either of the others. Voters are therefore removed only down to an odd number, and
     never below three.
+
+    compat: Consul removes every dead voter while a majority remains.
     """
     voters = {server.id for server in configuration.servers or () if server.suffrage == Suffrage.VOTER}
     ids = {info.name: server_id for server_id, info in known_servers.items()}

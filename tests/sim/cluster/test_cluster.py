@@ -238,7 +238,7 @@ def test_server_rejoins_after_power_loss_without_join_addresses():
         first = run.nodes["server1"]
         await asyncio.sleep(1)
         first.kill(power_loss=True)
-        await asyncio.sleep(15)  # autopilot takes it out of the cluster meanwhile
+        await asyncio.sleep(15)  # the others declare it failed meanwhile
         first.start()
         await run.alive(within_s=90)
 

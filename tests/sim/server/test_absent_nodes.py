@@ -10,6 +10,8 @@ from pyconsul_agent.structs.raft import Suffrage
 from tests.sim.cluster_support import another_leader, run_example
 
 NO_CHECKS = {"Checks": [], "NodeChecks": []}
+SERVERS = 4
+"""Autopilot removes a dead voter only if that makes the quorum smaller."""
 
 
 def raft_peers(run):
@@ -29,7 +31,7 @@ async def node_names(run, path):
 
 
 async def with_session(run, node, **options):
-    await run.cluster.until("three voters", lambda: sum(raft_peers(run).values()) == 3, 30)
+    await run.cluster.until("all vote", lambda: sum(raft_peers(run).values()) == SERVERS, 30)
     return await run.session(node.name, **NO_CHECKS, **options)
 
 
@@ -55,11 +57,11 @@ def test_server_removed_by_autopilot_regains_vote_and_keeps_lock(ttl):
         other_names = {server.name for server in run.cluster.servers} - {holder.name}
         assert await node_names(run, "/v1/health/service/consul?passing") == other_names
         holder.start()
-        await run.cluster.until("it votes again", lambda: sum(raft_peers(run).values()) == 3, 40)
+        await run.cluster.until("it votes again", lambda: sum(raft_peers(run).values()) == SERVERS, 40)
         assert (await run.json(holder.name, "/v1/kv/primary"))[0]["Session"] == session
         assert await node_names(run, "/v1/health/service/consul?passing") == {*other_names, holder.name}
 
-    run_example(scenario)
+    run_example(scenario, servers=SERVERS)
 
 
 @pytest.mark.gate
@@ -71,7 +73,7 @@ def test_health_checked_sessions_do_not_keep_removed_server_in_catalog():
         assert run.cluster.leader.statuses()[holder.name] == "left"
         assert holder.name not in await node_names(run, "/v1/catalog/nodes")
 
-    run_example(scenario)
+    run_example(scenario, servers=SERVERS)
 
 
 @pytest.mark.heavy
@@ -89,7 +91,7 @@ def test_new_leader_keeps_absent_server_until_session_ends():
         assert await session_ids(run) == set()
         assert holder.name not in await node_names(run, "/v1/catalog/nodes")
 
-    run_example(scenario)
+    run_example(scenario, servers=SERVERS)
 
 
 @pytest.mark.heavy
@@ -111,7 +113,7 @@ def test_graceful_leave_destroys_sessions(how):
         await asyncio.sleep(3)
         assert await session_ids(run) == set()
 
-    run_example(scenario, reconnect_timeout="90s")
+    run_example(scenario, servers=SERVERS, reconnect_timeout="90s")
 
 
 @pytest.mark.heavy
@@ -122,12 +124,12 @@ def test_same_name_replacement_gets_vote_and_keeps_sessions():
         await kill_until_removed(run, holder)
         run.replace(holder)
         holder.start()
-        await run.cluster.until("it votes", lambda: sum(raft_peers(run).values()) == 3, 60)
+        await run.cluster.until("it votes", lambda: sum(raft_peers(run).values()) == SERVERS, 60)
         assert former not in raft_peers(run)
         assert (await run.json(holder.name, f"/v1/catalog/node/{holder.name}"))["Node"]["ID"] == holder.agent.node_id
         assert await session_ids(run) == {session}
 
-    run_example(scenario)
+    run_example(scenario, servers=SERVERS)
 
 
 @pytest.mark.heavy

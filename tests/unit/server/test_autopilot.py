@@ -320,22 +320,28 @@ def driven(membership, members, seconds, log=None):
 
 
 def test_autopilot_removes_dead_servers_at_removal_interval():
-    membership = Membership(configuration(*"abc", nonvoters="mx"))
-    members = [member("a"), member("b"), member("c", FAILED), member("m")]
+    membership = Membership(configuration(*"abcd", nonvoters="mx"))
+    members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
     left, _, _ = driven(membership, members, autopilot.REMOVAL_INTERVAL_S - 0.5)
     assert (left, membership.removed) == ([], [])
     left, _, _ = driven(membership, members, autopilot.REMOVAL_INTERVAL_S + 2.5)
     assert (left, membership.removed, membership.promoted) == (["node-c"], ["x"], [])
 
 
+def test_three_voters_never_shrink_to_two():
+    membership = Membership(configuration(*"abc"))
+    left, _, _ = driven(membership, [member("a"), member("b"), member("c", FAILED)], 3 * autopilot.REMOVAL_INTERVAL_S)
+    assert (left, membership.removed) == ([], [])
+
+
 def test_first_evaluation_promotes_nonvoter_and_removes_dead_servers():
-    membership = Membership(configuration(*"abc", nonvoters="dmx"))
-    members = [member("a"), member("b"), member("c", FAILED), member("d"), member("m")]
+    membership = Membership(configuration(*"abce", nonvoters="dmx"))
+    members = [member("a"), member("b"), member("c", FAILED), member("d"), member("e"), member("m")]
     left, states, pilot = driven(membership, members, autopilot.STATE_INTERVAL_S - 0.5)
     assert membership.promoted == [("d", "d:8300")]
     assert left == ["node-c"]
     assert membership.removed == ["x"]
-    assert healthy(states) == "abd"
+    assert sorted(healthy(states)) == ["a", "b", "d", "e"]
     assert pilot.server_states == {}  # not leading any more
 
 
@@ -350,7 +356,7 @@ def test_foreign_or_incomplete_log_blocks_promotion():
     ("voters", "dead", "removed"),
     [("abc", "c", ""), ("abcd", "d", "d"), ("abcde", "e", ""), ("abcde", "de", "de"), ("abcdef", "ef", "e")],
 )
-def test_enrolled_cluster_removes_dead_voters_only_if_quorum_shrinks(voters, dead, removed):
+def test_dead_voters_are_removed_only_if_quorum_shrinks(voters, dead, removed):
     raft_configuration = configuration(*voters, nonvoters="n")
     servers = {name: info(name, FAILED if name in f"{dead}n" else ALIVE) for name in f"{voters}n"}
     removals = quorum_reducing_removals(
@@ -376,8 +382,8 @@ def test_server_failing_before_promotion_is_not_promoted(monkeypatch):
 
 def test_dead_voter_stays_without_remaining_quorum():
     """It may return before the silent one does, and is then needed."""
-    membership = Membership(configuration(*"acs"))
-    members = [member("a"), member("c", FAILED), member("s")]
+    membership = Membership(configuration(*"abcs"))
+    members = [member("a"), member("b"), member("c", FAILED), member("s")]
     left, _, _ = driven(membership, members, 3 * autopilot.REMOVAL_INTERVAL_S)
     assert (left, membership.removed) == ([], [])
 
