@@ -8,8 +8,7 @@
 # The directory `cluster` has your configuration files and the backups. See docs/guides/compose.md.
 
 # A stopped server stays a voter, so that any two volumes bring the cluster back.
-# Without min_quorum, the other two would remove it within seconds.
-x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
+x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true"
 x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro,z"
 x-agent: &agent
   image: pyconsul

@@ -1,11 +1,10 @@
 # Three servers and a client: `docker compose up --build` (or docker-compose 1.29).
 # The servers can be started and restarted in any order. Ports are published on localhost only.
-# To expose them to other machines, run `PUBLISH_ON=0.0.0.0 docker compose up`.
+# This cluster has no ACLs. For one that other machines may use, see compose.secure.yml.
 # The agents also read the files in cluster/config/servers or cluster/config/clients. See docs/guides/compose.md.
 
 # A stopped server stays a voter, so that any two volumes bring the cluster back.
-# Without min_quorum, the other two would remove it within seconds.
-x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
+x-voter: &voter "leave_on_terminate = false, skip_leave_on_interrupt = true"
 x-server-config: &server-config "${CLUSTER_DIR:-./cluster}/config/servers:/config.d:ro,z"
 x-agent: &agent
   image: pyconsul

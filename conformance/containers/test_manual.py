@@ -125,6 +125,29 @@ def test_documented_commands_start_cluster(name, round_):
     assert section_holds(*SECTIONS[name]) == ""
 
 
+def test_any_two_of_the_readmes_servers_bring_the_data_back_in_new_containers():
+    script = read_commands(*SECTIONS["readme"])
+    with script_containers(script) as names:
+        servers = names[:3]
+        commands = dict(
+            zip(names, re.findall(r"^docker run .*", script.replace("\\\n", " "), re.MULTILINE), strict=True)
+        )
+        done = run(["sh", "-e"], script)
+        assert done.returncode == 0, done.stdout
+        wait_for_value(partial(voters, servers[0]), servers, "the voters", timeout_s=PATIENCE_S, tolerate=())
+        assert "Success" in as_admin(servers[0], "kv put app/color blue")
+        running = names
+        for absent in servers:
+            for name in running:
+                docker("stop", name)
+                docker("rm", "-v", name)
+            running = [name for name in servers if name != absent]
+            for name in running:
+                assert run(["sh", "-ec", commands[name]]).returncode == 0
+            read_key = partial(as_admin, running[0], "kv get app/color")
+            wait_for_value(read_key, "blue\n", f"the key without {absent}", timeout_s=PATIENCE_S, tolerate=())
+
+
 @pytest.mark.gate
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_compose_file_starts_cluster(round_):

@@ -115,4 +115,12 @@ def test_compose_agents_have_named_volumes_and_servers_do_not_leave(file):
         # As a flag, these settings survive a user's own CONSUL_LOCAL_CONFIG.
         command = compose["services"][name]["command"]
         config = command[command.index("-hcl") + 1]
-        assert config == "leave_on_terminate = false, skip_leave_on_interrupt = true, autopilot { min_quorum = 3 }"
+        assert config == "leave_on_terminate = false, skip_leave_on_interrupt = true"
+
+
+def test_manual_publishes_an_agents_api_only_on_loopback():
+    for page in (ROOT / "README.md", *ROOT.glob("docs/**/*.md")):
+        for line in page.read_text().replace("\\\n", " ").splitlines():
+            if "docker run" in line:
+                ports = re.findall(r"(?:-p|--publish)[ =](\S*:(?:8400|8500|53)\b)", line)
+                assert all(port.startswith("127.0.0.1:") for port in ports), f"{page}: {line}"
