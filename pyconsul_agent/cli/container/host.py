@@ -93,6 +93,34 @@ class Host:
             return contents  # the agent will report any file that it cannot read
         return contents
 
+    def resolver_config(self) -> str:
+        """Return the text of resolv.conf, which is empty if there is no such file."""
+        try:
+            with open("/etc/resolv.conf", encoding="utf-8", errors="replace") as file:
+                return file.read()
+        except OSError:
+            return ""
+
+    def has_address(self, address: str) -> bool:
+        """Return whether an IP address belongs to one of the container's interfaces."""
+        try:
+            with socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET, socket.SOCK_DGRAM) as sock:
+                sock.bind((address, 0))
+        except OSError:
+            return False
+        return True
+
+    def owner_unless_empty(self, directory: str) -> tuple[int, int] | None:
+        """Return a directory's uid and gid, or None if it is empty or missing."""
+        try:
+            status = os.stat(directory)
+            is_empty = not os.listdir(directory)
+        except PermissionError:  # root may lack the capability to look into a private directory, which is then in use
+            is_empty = not os.path.isdir(directory)
+        except OSError:
+            return None
+        return None if is_empty else (status.st_uid, status.st_gid)
+
     def exists(self, path: str) -> bool:
         return os.path.exists(path)
 

@@ -9,18 +9,18 @@ from pyconsul_agent.cli.container.arguments import flag_values, has_flag
 from pyconsul_agent.cli.container.hints import other_image_warning, unused_data_warning
 from pyconsul_agent.cli.container.host import NET_BIND_SERVICE, SETGID, SETUID, Host
 from pyconsul_agent.cli.container.local_config import extension_for
+from pyconsul_agent.cli.container.recursors import own_recursors
 from pyconsul_agent.cli.container.working_dir import choose_working_dir, named_config_texts
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.record import Record, replace
 
 IMAGE_CONFIG_FILE = "pyconsul.json"
+IMAGE_USER = "pyconsul"
 OFFICIAL_DEFAULTS = "/opt/pyconsul/official.json"
 DOCKER_SOCKET = "/var/run/docker.sock"
 SCRATCH = "/dev/shm"  # noqa: S108 -- writable in every container, even with a read-only root
 ADDRESS_VARIABLES = {"CONSUL_BIND": "-bind", "CONSUL_CLIENT": "-client"}
 """The variables that hold a whole flag. Each takes precedence over the variable with the suffix `_INTERFACE`."""
-PUBLIC_RECURSOR = "8.8.8.8"
-"""The DNS server that progrium/consul used for names outside its domain."""
 
 
 class User(Record):
@@ -157,7 +157,7 @@ def _plan_progrium_agent(given: Sequence[str], host: Host, *, reads_config_dir: 
     texts += named_config_texts(given, host.working_dir, host)
     names_recursor = has_flag(given, "recursor") or any("recursor" in text for text in texts)
     needs_recursor = IMAGE_CONFIG_FILE in files and not names_recursor
-    flags += _recursor_flags(host, default=PUBLIC_RECURSOR if needs_recursor else "none")
+    flags += _recursor_flags(host, default=own_recursors(host, [*flags, *given, *texts]) if needs_recursor else ())
     return _plan_agent(flags, given, host, config_dir="/config", data_dir="/data")
 
 
@@ -178,7 +178,7 @@ def _plan_official_agent(given: Sequence[str], host: Host) -> StartPlan:
     if not has_flag(given, "dev"):
         flags.append(f"-data-dir={data_dir}")
     flags += _address_flags(host)
-    flags += _recursor_flags(host, default="none")
+    flags += _recursor_flags(host, default=())
     return _plan_agent(flags, given, host, config_dir=config_dir, data_dir=data_dir)
 
 
@@ -249,8 +249,8 @@ def _flags_in_variable(variable: str, host: Host) -> list[str]:
     return text.split() if text.startswith("-") else []
 
 
-def _recursor_flags(host: Host, *, default: str) -> list[str]:
-    text = host.environ.get("PYCONSUL_RECURSORS") or default
+def _recursor_flags(host: Host, *, default: Sequence[str]) -> list[str]:
+    text = host.environ.get("PYCONSUL_RECURSORS") or " ".join(default)
     return [f"-recursor={address}" for address in text.replace(",", " ").split() if address != "none"]
 
 
@@ -271,16 +271,34 @@ def _is_locked_out(user: User, plan: StartPlan, host: Host) -> bool:
     return any(host.denies(path, access, user.uid, user.groups) for path, access in needs)
 
 
+def _owner_of_data(plan: StartPlan, host: Host) -> tuple[int, int] | None:
+    """Return the uid and gid of another user whose data the agent would use, unless a variable names the user.
+
+    Taking the data away from that user would lock out its previous program, such as Consul, and leave the agent unable
+    to read the configuration files that are private to that user.
+    """
+    if host.environ.get("PYCONSUL_RUN_AS") or host.environ.get("CONSUL_UID") or plan.data_dir is None:
+        return None
+    data_dirs = [plan.data_dir] if plan.uses_data_dir else flag_values(plan.command, "data-dir")
+    owner = host.owner_unless_empty(data_dirs[-1]) if data_dirs else None
+    image_uid, image_gid = host.user(IMAGE_USER)
+    if owner is None or owner[0] in (0, image_uid):
+        return None
+    uid, gid = owner
+    return uid, gid or image_gid  # never root's group
+
+
 def _drop_privileges(plan: StartPlan, host: Host, *, owned_dirs: Sequence[str]) -> StartPlan:
-    """Make the plan run as CONSUL_UID and CONSUL_GID, or else PYCONSUL_RUN_AS, if we are root and can switch users."""
-    name = host.environ.get("PYCONSUL_RUN_AS") or "pyconsul"
+    """Make the plan run as CONSUL_UID and CONSUL_GID, or else the default user, if we are root and can switch users."""
+    name = host.environ.get("PYCONSUL_RUN_AS") or IMAGE_USER
     if host.uid != 0:
         if host.id_from_variable("CONSUL_UID", host.uid) != host.uid:
             return plan.with_warning(f"CONSUL_UID has no effect, because the container starts as uid {host.uid}")
         return plan
     if name == "root" and not _has_id_variables(host):
         return plan
-    default_uid, default_gid = host.user(name)
+    data_owner = _owner_of_data(plan, host)
+    default_uid, default_gid = data_owner or host.user(name)
     uid = host.id_from_variable("CONSUL_UID", default_uid)
     gid = host.id_from_variable("CONSUL_GID", default_gid)
     if not (host.capabilities & SETUID and host.capabilities & SETGID):
@@ -291,6 +309,8 @@ def _drop_privileges(plan: StartPlan, host: Host, *, owned_dirs: Sequence[str]) 
 
     # Keep the container's groups (--group-add, or fsGroup in Kubernetes), which may own its volumes, but not root's.
     groups = {gid} | (host.groups - {0})
+    if data_owner:  # configuration files may be shared with the image's group, as with Compose
+        groups.add(host.user(IMAGE_USER)[1])
     if (docker_group := host.socket_group(DOCKER_SOCKET)) is not None:
         groups.add(docker_group)
     user = User(uid, gid, sorted(groups))

@@ -38,6 +38,8 @@ class Host:
         self._files, self._docker = files, docker
         self.groups = {uid}
         self.only_for_root = ()
+        self.owners = {}
+        self.resolv_conf = "nameserver 10.0.0.53\n"
         self.is_main_process = is_init
         self.working_dir = "/"
 
@@ -56,6 +58,15 @@ class Host:
 
     def config_texts(self, folder):
         return self._configs.get(os.path.normpath(folder), {})
+
+    def resolver_config(self):
+        return self.resolv_conf
+
+    def has_address(self, address):
+        return address == "10.1.0.2"
+
+    def owner_unless_empty(self, directory):
+        return self.owners.get(directory)
 
     def exists(self, path):
         return os.path.normpath(path) in self._files
@@ -79,9 +90,9 @@ def command(*words, **facts):
 
 def test_leading_flags_select_legacy_image_mode():
     assert command("-server", "-bootstrap") == [
-        "pyconsul", "agent", "-config-dir=/config", "-recursor=8.8.8.8", "-server", "-bootstrap"
+        "pyconsul", "agent", "-config-dir=/config", "-recursor=10.0.0.53", "-server", "-bootstrap"
     ]  # fmt: skip
-    assert command() == ["pyconsul", "agent", "-config-dir=/config", "-recursor=8.8.8.8"]
+    assert command() == ["pyconsul", "agent", "-config-dir=/config", "-recursor=10.0.0.53"]
 
 
 def test_agent_command_selects_official_image_mode():
@@ -157,7 +168,56 @@ def test_explicit_recursor_replaces_defaults():
     config_dirs = {"/config": IMAGE_CONFIG, "/etc/c": {"x.hcl": 'recursors = ["10.0.0.2"]', "y.hcl": ""}}
     assert named(words=("-config-dir", "/etc/c", "-config-dir=/etc/d"), configs=config_dirs) == []
     assert named(words=("-config-file=/etc/c/x.hcl",), configs=config_dirs) == []
-    assert named(words=("-config-file=/etc/c/y.hcl",), configs=config_dirs) == ["-recursor=8.8.8.8"]
+    assert named(words=("-config-file=/etc/c/y.hcl",), configs=config_dirs) == ["-recursor=10.0.0.53"]
+
+
+@pytest.mark.parametrize(
+    ("resolv_conf", "recursors"),
+    [
+        ("", []),
+        ("search lan\n#nameserver 10.0.0.9\nnameserver 10.0.0.2\nnameserver fd00::2", ["10.0.0.2", "[fd00::2]:53"]),
+        ("nameserver 172.17.0.1\nnameserver 10.0.0.2", ["10.0.0.2"]),
+        ("nameserver 127.0.0.1\nnameserver ::1\nnameserver 10.1.0.2\nnameserver fe80::1%eth0", []),
+        ("nameserver 10.0.0.7\nnameserver 10.0.0.70", ["10.0.0.70"]),
+        ("nameserver 127.0.0.11\n# ExtServers: [10.0.0.2 host(10.0.0.3)]", ["127.0.0.11"]),
+        ("nameserver 127.0.0.11\n# ExtServers: [host(127.0.0.53)]", ["127.0.0.11"]),
+        ("nameserver 127.0.0.11\n# ExtServers: [host(127.0.0.1)]", []),
+        ("nameserver 127.0.0.11\n# ExtServers: [172.17.0.1 10.0.0.2]", []),
+        ("nameserver 127.0.0.11", []),
+    ],
+)
+def test_default_recursors_are_the_containers_servers_that_do_not_lead_back(resolv_conf, recursors):
+    host = Host()
+    host.resolv_conf = resolv_conf
+    words = make_plan(["-advertise", "10.0.0.7"], host).command
+    assert [word.removeprefix("-recursor=") for word in words if "recursor" in word] == recursors
+
+
+@pytest.mark.parametrize(
+    ("owner", "environ", "words", "user"),
+    [
+        ((100, 1000), {}, "agent", User(100, 1000, [850, 1000])),
+        ((100, 0), {}, "agent", User(100, 850, [850])),
+        ((100, 1000), {}, "agent -dev", User(850, 850, [850])),
+        ((100, 1000), {"CONSUL_UID": "7"}, "agent", User(7, 850, [850])),
+        ((100, 1000), {"PYCONSUL_RUN_AS": "pyconsul"}, "agent", User(850, 850, [850])),
+        ((0, 0), {}, "agent", User(850, 850, [850])),
+        ((850, 1000), {}, "agent", User(850, 850, [850])),
+        (None, {}, "agent", User(850, 850, [850])),
+    ],
+)
+def test_agent_runs_as_the_owner_of_existing_data(owner, environ, words, user):
+    host = Host(environ, uid=0, capabilities=ALL_CAPABILITIES)
+    host.owners = {"/consul/data": owner}
+    assert make_plan(words.split(), host).user == user
+
+
+@needs_proc
+def test_only_a_directory_with_files_has_an_owner(tmp_path):
+    host = RealHost({})
+    assert host.owner_unless_empty(str(tmp_path)) is host.owner_unless_empty(str(tmp_path / "missing")) is None
+    (tmp_path / "node-id").touch()
+    assert host.owner_unless_empty(str(tmp_path)) == (os.geteuid(), tmp_path.stat().st_gid)
 
 
 def test_root_drops_privileges_and_keeps_port_53():
