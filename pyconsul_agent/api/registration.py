@@ -40,6 +40,8 @@ STARTUP_TIMEOUT_S = 3.0
 """How long entering the block waits for a first registration that can be retried later."""
 POLL_S = 1.0
 """The interval between retries while the agent is unavailable, and between checks for a new token."""
+LAST_VERDICT_S = 1.0
+"""How long a worker that is being replaced waits for its own check, and then for the agent."""
 UPDATES_MAX = 5
 """The maximum number of consecutive updates when the status keeps changing while an update is in flight."""
 FORGOTTEN_AFTER = "10m"
@@ -337,11 +339,28 @@ class _RegistrationBase:
 
     async def _exit(self, timeout_s: float = REQUEST_TIMEOUT_S) -> None:
         """Deregister at the end of the block, unless another worker takes over."""
-        if self._self_check is not None:
-            self._self_check.stop()
+        await self._stop_self_check()
         if self._is_handed_over and self._workers is not None:
             self._is_handed_over = await self._workers.wait_for_reload(self._caller)
         await self._deregister(self._caller, timeout_s)
+
+    async def _stop_self_check(self) -> None:
+        """Stop the check, and report a new verdict if another worker takes over.
+
+        The check's own request may be the last one before the server replaces its only worker. The next worker learns
+        the verdict from the agent. If the agent had not got it, that worker would start over, and never pass either.
+        """
+        if self._self_check is None:
+            return
+        is_awaited = self._is_handed_over and self._verdict() == STARTING
+        await self._self_check.stop(self._caller, LAST_VERDICT_S if is_awaited else 0)
+        if self._is_handed_over and self._verdict() != self._reported_verdict:
+            update = check_update(self._check["CheckID"], *self._current_status(), {"timeout": LAST_VERDICT_S})
+            try:
+                with pin_to_agent(self._placement.agent):
+                    await self._caller.perform(update)
+            except ConsulError as error:
+                LOG.info("%s could not report its last status: %r", self.id, error)
 
     async def _deregister(
         self, caller: Caller, timeout_s: float = REQUEST_TIMEOUT_S, level: int = logging.WARNING

@@ -35,6 +35,7 @@ RETRY_S = 1.0
 STARTUP_POLL_S = 0.1
 STARTUP_S = 10.0
 """How long a server may take to open its port before that is logged."""
+STOP_POLL_S = 0.005
 LOOKUP_TIMEOUT_S = 1.0
 LOOKUP_INTERVAL_S = 60.0
 PASSING: tuple[Status, str] = ("passing", "")
@@ -53,6 +54,7 @@ class SelfCheck:
         self._request = SelfRequest(self._port, only_connects="Connect" in definition)
         self._verdict = SharedStatus(STARTING)
         self._schedule: Record = InheritedRecord()
+        self._last_duration_s = 0.0
         self._node_address = ""
         self._next_lookup_at = 0.0
         self._has_reported_hidden_node = False
@@ -70,7 +72,7 @@ class SelfCheck:
         worker must not take it out of discovery just because it has not requested the page itself yet.
         """
         try:
-            was_passing = (await self._read_heartbeat(caller)).get("Status") == "passing"
+            was_passing = (await self._read_heartbeat(caller)).get("Status") in ("passing", "warning")
         except RequestFailed as error:  # the registration reports this
             LOG.debug("cannot read the status of %s: %r", self._id, error)
             was_passing = False
@@ -84,15 +86,19 @@ class SelfCheck:
         caller = BlockingCaller(HTTPTransport(self._connection, idle_max=0))
         self._thread = BackgroundThread(f"check of {self._id}", caller, lambda own: self._run(own, is_wanted))
 
-    def stop(self) -> None:
-        """Send no further request."""
-        if self._thread is not None:
-            self._thread.stop()
+    async def stop(self, caller: Caller, wait_s: float) -> None:
+        """Send no further request, and wait up to `wait_s` for the verdict on the current one."""
+        if self._thread is None:
+            return
+        self._thread.stop()
+        deadline = caller.now() + wait_s
+        while not self._thread.done() and caller.now() < deadline:
+            await caller.pause(STOP_POLL_S)
 
     async def _run(self, caller: Caller, is_wanted: Callable[[], bool]) -> None:
         started_at = caller.now()
         logged_verdict = PASSING
-        if self.verdict == PASSING:  # with `--max-requests 1`, a request from each new worker would end that worker
+        if self.verdict == PASSING:  # otherwise `--max-requests 1` would replace workers without a pause
             await caller.pause(RETRY_S)
         while is_wanted():
             is_starting = caller.now() < started_at + STARTUP_S
@@ -112,13 +118,12 @@ class SelfCheck:
             host, is_conclusive = await self._target(caller)
             sent_at = caller.now()
             outcome = self._request.send(host)
-            if not is_wanted():  # a server that is stopping refuses connections
-                return
             is_refused = outcome is Outcome.REFUSES
+            if outcome is not Outcome.SERVES and not is_wanted():  # a server that is stopping need not respond
+                return
             if outcome is not Outcome.FAILS and not (is_refused and is_conclusive):
                 self._verdict.set(*PASSING)
-                pause_s = max(INTERVAL_S, IDLE_RATIO * (caller.now() - sent_at))
-                self._postpone(caller.now() + min(pause_s, INTERVAL_S_MAX))
+                self._postpone(caller.now() + self._pause_after(caller.now() - sent_at))
                 return
         address = endpoint(host, self._port)
         if not is_refused:
@@ -126,6 +131,12 @@ class SelfCheck:
         elif not (is_starting and self.verdict == STARTING):
             self._verdict.set("critical", f"{address} refuses connections: listen there, or pass another `address`")
         self._postpone(caller.now() + (0 if is_refused else INTERVAL_S))
+
+    def _pause_after(self, duration_s: float) -> float:
+        """Return the pause after a request. One slow response does not count: the worker may have been starting."""
+        usual_s = min(duration_s, self._last_duration_s)
+        self._last_duration_s = duration_s
+        return min(max(IDLE_RATIO * usual_s, INTERVAL_S), INTERVAL_S_MAX)
 
     def _log(self, verdict: tuple[Status, str]) -> None:
         if verdict == PASSING:

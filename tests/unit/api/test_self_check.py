@@ -13,6 +13,7 @@ import pytest
 
 from pyconsul_agent import WebService, pytest_plugin
 from pyconsul_agent.api import registration, self_check, self_request, web_service
+from pyconsul_agent.api.connection import Connection
 from tests.support.certificates import ServerFiles
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
@@ -166,7 +167,7 @@ def test_django_is_asked_by_an_allowed_name(consul, site, monkeypatch):
     settings = SimpleNamespace(configured=True, ALLOWED_HOSTS=[".shop.example"])
     monkeypatch.setitem(sys.modules, "django.conf", SimpleNamespace(settings=settings))
     with site.serving(), worker(consul, site):
-        site.await_requests(1)
+        await_status(consul, "passing")
     assert set(site.hosts) == {"shop.example"}
 
 
@@ -199,6 +200,15 @@ def test_replacement_of_the_only_worker_keeps_the_instance_passing(consul, site,
             assert heartbeat(consul)[0] == "passing"
 
 
+def test_worker_that_is_replaced_after_its_first_request_reports_the_verdict(consul, site, monkeypatch):
+    monkeypatch.setattr(registration, "STARTUP_POLL_S", 2 * PATIENCE_S)  # no heartbeat is due before the exit
+    monkeypatch.setattr(registration, "LAST_VERDICT_S", PATIENCE_S)
+    with site.serving(), worker(consul, site, ttl="1h") as service:
+        wait_for(lambda: site.hosts, "the request")
+        service.registration._is_handed_over = True
+    assert heartbeat(consul)[0] == "passing"
+
+
 @pytest.mark.consul(acl=ACL)
 def test_token_needs_no_permission_beyond_its_service(consul, site, caplog):
     consul.client.acl.create_policy("web", 'service "web" { policy = "write" }')
@@ -209,3 +219,9 @@ def test_token_needs_no_permission_beyond_its_service(consul, site, caplog):
         site.statuses = [500]
         with site.serving():
             await_status(consul, "critical", "status 500")
+
+
+def test_page_that_stays_slow_is_requested_less_often(monkeypatch):
+    monkeypatch.undo()
+    check = self_check.SelfCheck(Connection("http://127.0.0.1:1"), {"ID": "web", "Port": 80})
+    assert [check._pause_after(duration_s) for duration_s in (10, 0.01, 1, 1, 10, 10)] == [5, 5, 5, 20, 20, 60]
