@@ -172,6 +172,8 @@ def test_dead_server_leaves_forget_unconfirmed_until_pruned():
         await asyncio.sleep(30)
         followers[1].node.kill()
         await asyncio.sleep(60)
+        await first.ok("PUT /v1/agent/force-leave/c")
+        await asyncio.sleep(5)
         assert len(await first.ok("GET /v1/status/peers")) == 2
         assert (await first.ok("PUT /v1/changes/forget?key=password"))["Pending"] == ["c"]
         await first.ok("PUT /v1/agent/force-leave/c?prune")

@@ -308,7 +308,7 @@ REGISTRATIONS = {
 }
 SERVERS = {
     "client switched off": Row(kill_fault, "c1", "agent-failed", "unknown"),
-    "server switched off": Row(kill_fault, "follower", "server-missing"),
+    "server switched off": Row(kill_fault, "follower", "server-silent"),
     "server left": Row(left, "follower", "no-failure-tolerance", "warning", node=""),
     "server restarted as a client": Row(
         restart_fault(lambda flags: flags | {"server": False, "bootstrap_expect": 0}),
