@@ -390,3 +390,40 @@ def test_gaps_of_successive_restores_stay_far_below_32_bits():
     assert 10**9 < index < 1.1 * 10**9
     assert index_after_gap(2**31, year_ms) > 2**31 + 99_000_000
     assert index_after_gap(7, -year_ms) == 7
+
+
+def test_value_that_is_no_longer_current_needs_key_write():
+    async def scenario(site):
+        server = await site.server(history=ALL_VALUES)
+        api = await site.client(server)
+        reader = await api.token(rule("key_prefix", "", "read") + rule("key", "own", "write"))
+
+        async def values(query, **options):
+            rows = await get_changes(api, f"{query}&values", **options)
+            versions = (version for row in rows for version in (row.get("Previous", {}), row))
+            return [base64.b64decode(version["Value"]).decode() for version in versions if "Value" in version]
+
+        for key in ("changed", "own", "deleted", "tree/deleted", "recreated", "emptied"):
+            await api.ok(f"PUT /v1/kv/{key}", "old")
+        for path in ("deleted", "tree/?recurse", "recreated"):
+            await api.ok(f"DELETE /v1/kv/{path}")
+        for key in ("changed", "own", "recreated"):
+            await api.ok(f"PUT /v1/kv/{key}", "new")
+        await api.ok("PUT /v1/kv/emptied", "")
+        await api.ok("PUT /v1/txn", [{"KV": {"Verb": "set", "Key": "twice", "Value": v}} for v in ("b2xk", "bmV3")])
+        visible = {"changed": ["new"], "deleted": [], "tree/deleted": [], "recreated": ["new"], "emptied": [""]}
+        for key, expected in visible.items():
+            for mode in ("", "&stale", "&newest"):
+                assert await values(f"key={key}{mode}", token=reader) == expected, (key, mode)
+            assert "old" in await values(f"key={key}")
+        assert await values("key=twice", token=reader) == ["new"]
+        assert await values("key=own", token=reader) == ["old", "old", "new"]
+        rows = await get_changes(api, "key=changed", token=reader)
+        assert [(row["HasValue"], "Previous" in row) for row in rows] == [(False, False), (True, False)]
+
+        feed = asyncio.create_task(values(f"key=changed&index={await present(api)}", token=reader))
+        await asyncio.sleep(1)
+        await api.ok("PUT /v1/kv/changed", "newest")
+        assert await feed == ["newest"]
+
+    simulate(scenario)

@@ -60,11 +60,14 @@ export function watchVersions(page, key, entry) {
           "p",
           { class: "soft" },
           reachWords(source, !versions.length),
-          versions.some((version) => version.Op === "set" && !version.HasValue) && [
-            " Values are kept only for the keys that ",
-            h("code", null, "pyconsul kv keep"),
-            " shows, until they are too old or forgotten.",
-          ],
+          versions.some((version) => version.Op === "set" && !version.HasValue) &&
+            (may("key", key)
+              ? [
+                  " Values are kept only for the keys that ",
+                  h("code", null, "pyconsul kv keep"),
+                  " shows, until they are too old or forgotten.",
+                ]
+              : " Earlier values are shown only to tokens that may write this key."),
         ),
         (hasEarlier || source.data?.More) &&
           may("key", key) &&
@@ -94,10 +97,15 @@ function withReplaced(changes) {
   return [...known.values()].sort((one, other) => one.Index - other.Index);
 }
 
+/** @param {Change} version */
+function whyNoValue(version) {
+  return may("key", version.Key ?? "") ? "value not kept" : "value hidden";
+}
+
 /** @param {Change} version @param {Entry | undefined} entry */
 function versionLine(version, entry) {
   const isPresent = version.Index === entry?.ModifyIndex;
-  const words = version.Op === "delete" ? "" : isPresent ? "present value" : "value not kept";
+  const words = version.Op === "delete" ? "" : isPresent ? "present value" : whyNoValue(version);
   return h(
     "li",
     { key: version.Index },
