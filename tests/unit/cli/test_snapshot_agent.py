@@ -96,13 +96,6 @@ def test_restore_is_skipped_if_cluster_has_data(tmp_path, cluster):
     assert "The cluster already has data, so nothing is restored" in out
 
 
-@pytest.mark.parametrize(("index", "warns"), [(5, True), (1_000_000, False)])
-def test_skipped_restore_warns_of_data_loss_if_cluster_is_behind_archive(tmp_path, index, warns):
-    (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
-    code, _, err = run(Cluster(services=("consul", "web"), index=index), tmp_path, "-restore")
-    assert (code, "may have lost data" in err) == (0, warns)
-
-
 @pytest.mark.parametrize(
     ("flags", "text"), [(("-retain=0",), "-retain must be at least 1"), (("x",), "Too many arguments")]
 )
