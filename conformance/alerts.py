@@ -23,6 +23,11 @@ def receiver_urls(host: str) -> dict[str, str]:
     return {"https://hooks.slack.com": f"http://{host}:9000", "https://hc-ping.com": f"http://{host}:9000"}
 
 
+def monitor_url(host: str) -> dict[str, str]:
+    """Return the replacement that points only a heartbeat monitor's URL at the receiver program."""
+    return {"https://hc-ping.com": f"http://{host}:9000"}
+
+
 def wait_for_message(received: Callable[[], str], pattern: str) -> None:
     """Wait until a line of the receiver's output begins with the pattern."""
     wait_for(

@@ -8,7 +8,7 @@ class Handler(BaseHTTPRequestHandler):
     """Accepts every request."""
 
     def do_GET(self) -> None:
-        self._accept("heartbeat")
+        self._accept(f"heartbeat {self.path}")
 
     def do_POST(self) -> None:
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))

@@ -5,7 +5,15 @@ from functools import partial
 
 import pytest
 
-from conformance.alerts import FILL_QUOTA, NO_WEB, RECEIVER_PROGRAM, SMALL_QUOTA, receiver_urls, wait_for_message
+from conformance.alerts import (
+    FILL_QUOTA,
+    NO_WEB,
+    RECEIVER_PROGRAM,
+    SMALL_QUOTA,
+    monitor_url,
+    receiver_urls,
+    wait_for_message,
+)
 from conformance.stack.enrolled import ADMIN_TOKEN, create_web_token
 from conformance.stack.recipes import complete_recipe
 from tests.support.programs import program
@@ -29,6 +37,7 @@ def start_cluster(page, servers, client):
 
 def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan):
     program("rsync")
+    program("curl")
     servers = [lan.add(f"s{number}", f"10.0.0.{number}") for number in (1, 2, 3)]
     first, second, third = servers
     client = lan.add("c1", "10.0.0.11")
@@ -58,10 +67,15 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
         wait_for(lambda: page.run("notify test", first).count("delivered") == 2, "the test message arrives")
 
         first.run("cp /var/lib/pyconsul/backup.key .")
+        page.write("/etc/pyconsul-backups.curl", first, second, fill=monitor_url(outside.address))
         for unit in ("service", "timer"):
             page.write(f"/etc/systemd/system/pyconsul-backups.{unit}", first, second)
         for server in (first, second):
             page.run("pyconsul-backups.timer", server)
+        assert received().count("heartbeat /BACKUP-UUID") == 2
+        outside.write("bin/ssh", "#!/bin/sh\nexit 255\n")
+        first.run("! systemctl start pyconsul-backups.service")
+        assert received().count("heartbeat /BACKUP-UUID") == 2, "a failed copy must not report to the monitor"
 
         assert "dc1" in page.run("backup verify", outside)
         assert "CRITICAL" not in received().replace(NO_WEB, "")

@@ -13,7 +13,7 @@ from functools import partial
 
 import pytest
 
-from conformance.alerts import NO_WEB, RECEIVER_PROGRAM, receiver_urls, wait_for_message
+from conformance.alerts import NO_WEB, RECEIVER_PROGRAM, monitor_url, receiver_urls, wait_for_message
 from conformance.stack.enrolled import ADMIN_TOKEN
 from conformance.stack.recipes import Recipe, complete_recipe
 from tests.integration.machines_support import CHECKOUT, create_machines
@@ -148,6 +148,7 @@ def copy_backups(page, site):
         key = server.run("mkdir -p .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cat .ssh/id_ed25519.pub")
         site.outside.run(f"mkdir -p .ssh; echo {shlex.quote(key)} >> .ssh/authorized_keys")
         server.run(f"ssh-keyscan {site.outside.address} > .ssh/known_hosts")
+        page.write("/etc/pyconsul-backups.curl", server, fill=monitor_url(site.outside.address))
         page.write("/etc/systemd/system/pyconsul-backups.service", server, fill=destination)
         page.write("/etc/systemd/system/pyconsul-backups.timer", server)
         page.run("pyconsul-backups.timer", server)
