@@ -35,12 +35,6 @@ WITHOUT_TOKEN = frozenset({"acl-deny-catalog", "denied-intention-list", "denied-
 
 See docs/reference/differences.md.
 """
-WITH_CONNECT_CA = frozenset({"acl-snapshot-save", "snapshot-save-agent-default-token"})
-"""Runs that save a snapshot with Connect's CA, which pyconsul encrypts. See docs/reference/differences.md."""
-KEY_FILE_REMINDER = (
-    "Keep consul-ca.key: the Connect CA in this snapshot cannot be restored without it. "
-    "For one complete file, as in Consul, pass -ca-in-clear.\n"
-)
 NO_AGENT = re.compile(r'(?:Get|Put) "http://[^"]+": dial tcp \S+ connect: connection refused\n\Z')
 """The error after which pyconsul says how to start or reach an agent."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
@@ -78,8 +72,6 @@ def find_problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[s
     """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
-    if run["name"] in WITH_CONNECT_CA:
-        run = {**run, "stderr": KEY_FILE_REMINDER + run["stderr"]}
     run = {**run, "stderr": with_advice(run["stderr"])}
     return find_differences(run, ours, hostname)
 

@@ -198,7 +198,7 @@ def test_secured_cluster_moves_to_latest_and_back(start: Start, real_116: Progra
         site.follow("pyconsul troubleshoot", server)
     client = site.replace_client(client, OURS)
     site.assert_no_findings()
-    site.type("pyconsul snapshot save -ca-in-clear nightly.snap", client)
+    site.type("pyconsul snapshot save nightly.snap", client)
     assert not (tmp_path / "consul-ca.key").exists()
 
     role = api(client, "PUT", "/v1/acl/role", {"Name": "dns", **DNS_TEMPLATE})

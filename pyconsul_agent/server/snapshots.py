@@ -33,9 +33,18 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import Duration, duration
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
-from pyconsul_agent.structs.snapshot import RESTORE, SAVE, Archive, ArchiveStream, SnapshotAnswer, empty_archive
+from pyconsul_agent.structs.snapshot import (
+    RESTORE,
+    SAVE,
+    SEALED_CA_ADVICE,
+    Archive,
+    ArchiveStream,
+    SnapshotAnswer,
+    empty_archive,
+)
 from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
+from pyconsul_agent.wire.snapshot_records import state_has_sealed_ca
 
 CHUNK_BYTES = 64 * 1024
 FEED_CHUNK_BYTES = 16 * 1024
@@ -192,6 +201,10 @@ class Snapshots:
             scratch_sink = self._raft.scratch()
             try:
                 meta = await self._validate_archive(archive, scratch_sink)
+                if await self._worker(lambda: state_has_sealed_ca(scratch_sink.chunks)):
+                    raise RPCError(
+                        f"nothing was restored, because the Connect CA in the snapshot is encrypted. {SEALED_CA_ADVICE}"
+                    )
                 # Authorize again. The sender can prolong the upload at will, and the token may have been revoked since
                 # the upload began.
                 await self._authorize(request.token)

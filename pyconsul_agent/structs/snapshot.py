@@ -11,6 +11,11 @@ SAVE, RESTORE = 0, 1
 """The values of `SnapshotRequest.op`."""
 BACKUP_HEADER = "X-Pyconsul-Backup"
 """The HTTP header with `SnapshotResponse.backup`, percent-encoded."""
+SEALED_CA_ADVICE = (
+    "Pass the snapshot's key file to `snapshot restore -ca-key-file`. If that file is lost, "
+    "`snapshot restore -skip-encrypted-ca` restores everything else, and the Connect CA gets a new root."
+)
+"""What to do about a snapshot whose Connect CA cannot be decrypted."""
 
 Archive = AsyncIterator[bytes]
 """The bytes of an incoming archive."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import base64
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Any
 
 import msgpack
@@ -13,6 +13,7 @@ from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID
 from pyconsul_agent.structs.key_expiry import ExpiringEntry
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.go.gojson import render
@@ -157,6 +158,29 @@ def _to_json_value(value: Any, name: str, binary_fields: frozenset[str]) -> Any:
         return render(build(GoTime, value))
     text = value.decode("utf-8", "replace")
     return text if name not in binary_fields and text.encode() == value else base64.b64encode(value).decode()
+
+
+def is_ca_sealed(records: Iterable[tuple[int, Any, object]]) -> bool:
+    """Return whether these records have an encrypted Connect CA, and no root that has replaced it."""
+    has_sealed_row = False
+    for kind, value, _ in records:
+        if kind == CommandType.CONNECT_CA:
+            return False
+        if kind == CommandType.CONNECT_CA_PROVIDER and isinstance(value, dict):
+            has_sealed_row |= value.get(b"ID") == SEALED_CA_STATE_ID.encode()
+    return has_sealed_row
+
+
+def state_has_sealed_ca(read_state: Callable[[], Iterable[bytes]]) -> bool:
+    """Like `is_ca_sealed`, but decode the state only if it contains the sealed row's ID. Raises DecodeError."""
+    marker = SEALED_CA_STATE_ID.encode()
+    tail = b""
+    for chunk in read_state():
+        window = tail + chunk
+        if marker in window:
+            return is_ca_sealed(iter_records(read_state()))
+        tail = window[-len(marker) :]
+    return False
 
 
 def record_spans(stream: Iterable[bytes], kinds: Container[int]) -> Iterator[tuple[int, Any, range]]:

@@ -2,7 +2,7 @@
 
 import gzip
 import io
-import os
+import json
 import tarfile
 
 import pytest
@@ -10,6 +10,7 @@ import pytest
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.ops.cluster.recovery import sealed_ca
+from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID
 from pyconsul_agent.sync import Agent
 from tests.support.certificates import Authority, p256_key, private
 
@@ -39,32 +40,54 @@ def active(agent):
     return roots["TrustDomain"], next(root["RootCert"] for root in roots["Roots"] if root["Active"])
 
 
+def rotate_root(agent):
+    other = Authority("Next CA", make_key=p256_key)
+    config = {"Provider": "consul", "Config": {"PrivateKey": private(other.key), "RootCert": other.pem}}
+    assert agent.send("PUT", "/v1/connect/ca/configuration", json.dumps(config).encode()).status == 200
+    assert active(agent)[1] == other.pem
+
+
 @pytest.mark.gate
-def test_restoring_ca_requires_key_file(agent, tmp_path):
+@pytest.mark.parametrize("line", ["save a.snap", "save -ca-in-clear a.snap", "agent -interval=0"])
+def test_snapshot_file_alone_restores_the_ca(agent, tmp_path, line):
     before = active(agent)
-    code, notice = run(agent, "snapshot save a.snap")
-    assert (code, notice.startswith("Keep consul-ca.key: "), "-ca-in-clear" in notice) == (0, True, True)
-    key_file = tmp_path / "consul-ca.key"
-    os.utime(key_file, (0, 0))
-    assert run(agent, "snapshot save b.snap") == (0, notice)
-    modified = [(tmp_path / name).stat().st_mtime_ns for name in ("a.snap", "consul-ca.key", "b.snap")]
-    assert modified == sorted(modified), "retention by age keeps the key, and the newest file is the archive"
-    assert run(agent, "snapshot save -ca-key-file=consul-ca.key c.snap") == (0, "")
+    agent.send("PUT", "/v1/kv/note", SEALED_CA_STATE_ID.encode())  # user data never looks like an encrypted CA
+    assert run(agent, f"snapshot {line}") == (0, "")
+    (archive,) = set(tmp_path.iterdir()) - set(tmp_path.glob("*.pem"))
+    rotate_root(agent)
+    assert agent.send("PUT", "/v1/snapshot", archive.read_bytes()).status == 200
+    assert active(agent) == before
+
+
+@pytest.mark.gate
+def test_restore_without_the_ca_key_changes_nothing(agent, tmp_path):
+    before = active(agent)
+    agent.send("PUT", "/v1/kv/color", b"saved")
+    code, notice = run(agent, "snapshot save -ca-key-file=safe.key a.snap")
+    assert (code, notice.startswith("Created safe.key: ")) == (0, True)
+    assert run(agent, "snapshot save -ca-key-file=safe.key b.snap") == (0, "")
     assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
-    assert (tmp_path / "consul-ca.key").rename("safe.key").stat().st_mode & 0o777 == 0o600
+    assert (tmp_path / "safe.key").stat().st_mode & 0o777 == 0o600
+    agent.send("PUT", "/v1/kv/color", b"later")
 
     code, output = run(agent, "snapshot restore a.snap")
-    assert (code, "gets a new root" in output) == (0, True)
+    assert (code, "-skip-encrypted-ca" in output) == (1, True)
+    response = agent.send("PUT", "/v1/snapshot", (tmp_path / "a.snap").read_bytes())
+    assert (response.status, b"-skip-encrypted-ca" in response.body) == (500, True)
+    assert (active(agent), agent.send("GET", "/v1/kv/color?raw").body) == (before, b"later")
+
+    assert run(agent, "snapshot restore -skip-encrypted-ca -ca-key-file=safe.key a.snap")[0] == 1
+    assert run(agent, "snapshot restore -skip-encrypted-ca a.snap") == (0, "")
     domain, root = active(agent)
     assert domain == before[0] and root != before[1]
-    assert any("restored without its CA key file" in line for line in agent.log)
+    assert agent.send("GET", "/v1/kv/color?raw").body == b"saved"
     assert agent.send("GET", "/v1/agent/connect/ca/leaf/web").status == 200
 
     (tmp_path / "other.key").write_bytes(sealed_ca.new_key_text())
     for name, reason in (("other.key", "another key"), ("none.key", "no such file"), ("key.pem", "32 bytes")):
         code, output = run(agent, f"snapshot restore -ca-key-file={name} a.snap")
         assert (code, reason in output, active(agent)) == (1, True, (domain, root)), output
-        assert "To restore everything else" in output
+        assert "-skip-encrypted-ca" in output
 
     assert run(agent, "snapshot restore -ca-key-file=safe.key a.snap") == (0, "")
     assert active(agent) == before
@@ -82,8 +105,7 @@ def test_scheduled_archives_are_sealed_or_not_written(agent, tmp_path):
     before = active(agent)
     assert run(agent, "snapshot agent -interval=0 -ca-key-file=no/folder")[0] == 1
     assert not list(tmp_path.glob("*.snap*"))
-    code, output = run(agent, "snapshot agent -interval=0")
-    assert (code, "Keep ./consul-ca.key" in output) == (0, True)
+    assert run(agent, "snapshot agent -interval=0 -ca-key-file=consul-ca.key")[0] == 0
     (archive,) = tmp_path.glob("*.snap*")
     assert b"PRIVATE KEY" not in gzip.decompress(archive.read_bytes())
     assert (run(agent, f"snapshot restore {archive}"), active(agent)) == ((0, ""), before)

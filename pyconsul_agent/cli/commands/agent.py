@@ -192,6 +192,12 @@ FLAGS = (
     Flag("restore", "string", "With -init: restore this backup, and become the new first server of its cluster."),
     Flag("backup-key-file", "string", "The backup.key that decrypts the -restore backup."),
     Flag(
+        "skip-encrypted-ca",
+        "bool",
+        "With -restore, accept a snapshot whose Connect CA is encrypted although its key file is missing. The cluster "
+        "then gets a new root.",
+    ),
+    Flag(
         "trial",
         "bool",
         "With -restore, test the restore on loopback without contacting any other machine. The agent stays in trial "
@@ -240,6 +246,7 @@ def sources_from_flags(given_flags: Mapping[str, Value], environ: Mapping[str, s
         init_file=_text_if_given(given_flags, "init-file"),
         restore=_text_if_given(given_flags, "restore"),
         backup_key_file=_text_if_given(given_flags, "backup-key-file"),
+        skips_encrypted_ca=given_flags.get("skip-encrypted-ca") is True,
         trial=given_flags.get("trial") is True,
         join_token=_text_if_given(given_flags, "join-token"),
         join_token_file=_text_if_given(given_flags, "join-token-file"),

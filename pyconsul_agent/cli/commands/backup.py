@@ -12,6 +12,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedCluster
+from pyconsul_agent.ops.cluster.recovery.sealed_ca import SHARED_KEY_NAME
 from pyconsul_agent.structs.enrollment import SERVER
 
 
@@ -44,7 +45,10 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
     ]
     context.print_line(columnize(rows))
     if saved_cluster.lacks_connect_ca:
-        context.print_error("Warning: the Connect CA is encrypted, and consul-ca.key is not next to the file")
+        return context.print_error(
+            f"Error: {path} cannot be restored completely: its Connect CA is encrypted, and {SHARED_KEY_NAME} is not "
+            "next to the file"
+        )
     context.print_line(f"\n{path} can be restored.")
     return 0
 

@@ -117,7 +117,9 @@ class SavedCluster(Archive):
             key = sealed_ca.parse_key(self._files.read(key_path, bytes_max=sealed_ca.KEY_FILE_BYTES_MAX), key_path)
             archived_ca.decrypted_state(key)
         except ValueError as error:
-            raise DecodeError(f"{error}: replace {key_path}, or move it away to get a new Connect CA") from None
+            raise DecodeError(
+                f"{error}: replace {key_path}, or move it away and pass -skip-encrypted-ca to get a new Connect CA"
+            ) from None
         return partial(archived_ca.decrypted_state, key)
 
     @property

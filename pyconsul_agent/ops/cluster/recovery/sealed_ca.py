@@ -16,10 +16,10 @@ from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID, CAConfiguratio
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.msgpack import build, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
-from pyconsul_agent.wire.snapshot_records import record_spans
+from pyconsul_agent.wire.snapshot_records import is_ca_sealed, record_spans
 
 SHARED_KEY_NAME = "consul-ca.key"
-"""The name of the key file that is used for all archives in its directory."""
+"""The name of the key file that a restore looks for next to an archive."""
 KEY_BYTES, NONCE_BYTES = 32, 12
 KEY_FILE_BYTES_MAX = 1024
 PIECE_BYTES = 16 * 1024
@@ -61,7 +61,7 @@ class ArchivedCA:
         rows = [build(CAConsulProviderState, state) for state in self._record_values(CommandType.CONNECT_CA_PROVIDER)]
         self._sealed_key = next((row.private_key for row in rows if row.id == SEALED_CA_STATE_ID), "")
         self.has_plaintext_key = any(row.private_key and row.id != SEALED_CA_STATE_ID for row in rows)
-        self.is_sealed = bool(self._sealed_key) and not self._record_values(CommandType.CONNECT_CA)
+        self.is_sealed = bool(self._sealed_key) and is_ca_sealed(self._records)
 
     def encrypted_archive(self, key: bytes) -> Iterator[bytes]:
         """Return the archive with the CA's records encrypted.
@@ -74,9 +74,16 @@ class ArchivedCA:
         plaintext = b"".join(part for is_ca, part in self._flagged_chunks() if is_ca)
         text = base64.b64encode(nonce + AESGCM(key).encrypt(nonce, plaintext, SEALED_CA_STATE_ID.encode())).decode()
         row = CAConsulProviderState(id=SEALED_CA_STATE_ID, private_key=text)
-        records = [bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)]
-        records += [bytes([CommandType.CONNECT_CA_CONFIG]) + encode(_without_key(config)) for config in self._configs]
-        return self._archive_with_records(b"".join(records))
+        record = bytes([CommandType.CONNECT_CA_PROVIDER]) + encode(row)
+        return self._archive_with_records(record + self._public_config_records())
+
+    def archive_without_ca(self) -> Iterator[bytes]:
+        """Return the archive with only the CA's configuration, from which a cluster creates a new root."""
+        return self._archive_with_records(self._public_config_records())
+
+    def _public_config_records(self) -> bytes:
+        kind = bytes([CommandType.CONNECT_CA_CONFIG])
+        return b"".join(kind + encode(_without_key(config)) for config in self._configs)
 
     def decrypted_archive(self, key: bytes) -> Iterator[bytes]:
         """Return the decrypted archive, as the server sent it."""

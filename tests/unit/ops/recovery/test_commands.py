@@ -45,6 +45,25 @@ def test_restore_uses_the_ca_key_next_to_a_snapshot(tmp_path):
 
 
 @pytest.mark.heavy
+def test_restore_without_the_ca_key_needs_a_flag(tmp_path):
+    async def scenario(site):
+        site.flags = QUIET
+        server = await site.found()
+        await asyncio.sleep(2)
+        root, archive = (await site.ok(ROOTS))["ActiveRootID"], seal_archive(await site.snapshot(), tmp_path)
+        server.kill()
+        new = site.add()
+        site.files(new).write_atomic("/archive", archive)
+        new.init, new.join_token, new.init_flags = True, None, {"restore": "/archive"}
+        assert "-skip-encrypted-ca" in await site.refusal(new)
+        await wait_until_leader(site, restore(site, new, archive, skips_encrypted_ca=True))
+        await asyncio.sleep(2)
+        assert (await site.ok(ROOTS))["ActiveRootID"] not in ("", root)
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_backup_verify_accepts_only_restorable_archives(tmp_path):
     archives = []
 
@@ -58,8 +77,10 @@ def test_backup_verify_accepts_only_restorable_archives(tmp_path):
     path = tmp_path / "a.snap"
     path.write_bytes(archives[0])
     code, output = run(f"backup verify {path}")
-    assert (code, "consul-ca.key is not next to the file" in output) == (0, True)
+    assert (code, "consul-ca.key is not next to the file" in output) == (1, True)
     assert ["Keys", "1"] in [line.split() for line in output.splitlines()]
+    (tmp_path / "consul-ca.key").write_bytes(CA_KEY)
+    assert run(f"backup verify {path}")[0] == 0
     (tmp_path / "consul-ca.key").write_bytes(sealed_ca.new_key_text())
     code, output = run(f"backup verify {path}")
     assert (code, "saved with another key" in output) == (1, True)
