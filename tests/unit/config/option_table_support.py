@@ -53,6 +53,7 @@ VALUES = {
     "serf_lan_allowed_cidrs": ["10.0.0.0/8"],
     "serf_wan_allowed_cidrs": ["10.0.0.0/8"],
     "dns_allow_recursion": ["10.0.0.0/8"],
+    "http_config.allowed_hosts": ["consul.example.com"],
     "http_config.allow_write_http_from": ["10.0.0.0/8"],
     "bootstrap_expect": 3,
     "gossip_lan.probe_timeout": "600ms",

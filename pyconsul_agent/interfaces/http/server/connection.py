@@ -54,6 +54,7 @@ from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.request_log import FinishCallback, RequestLog, status_of_rendered
 from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
+from pyconsul_agent.interfaces.http.server.site_guard import Arrival
 from pyconsul_agent.interfaces.http.server.timeouts import NEVER, TimedProtocol, Timeouts
 from pyconsul_agent.interfaces.http.server.tracing import without_tracing
 
@@ -335,7 +336,9 @@ class Connection(TimedProtocol):
             # Only line endings arrived, which some clients send after a body.
             if first and not reader.complete:
                 self._set_deadline(server.timeouts.idle_s)
-            if alone and reader.complete == 1:
+            # The caches and the shortcuts serve only headers that were cached here. So a browser's request always
+            # reaches the site guard, and other clients' repeated requests pay nothing for it.
+            if alone and reader.complete == 1 and not reader.head.is_from_browser:
                 server.cache.cache_headers(data, reader.head)
                 self._cache_request(data, reader.head)
             if reader.head.keep_alive:
@@ -542,7 +545,9 @@ class Connection(TimedProtocol):
         stamp_of = server.pipeline.caller_stamp if head.uses_agent_cache else server.pipeline.stamp
         stamp = stamp_of(target, head.headers) if head.cacheable or head.uses_agent_cache else None
 
-        if head.method in READ_METHODS or (target.route is not None and target.route.outlives_sender):
+        if head.is_from_browser and (refusal := await server.pipeline.guard(target, request, self._arrival())):
+            response = refusal
+        elif head.method in READ_METHODS or (target.route is not None and target.route.outlives_sender):
             response = await server.pipeline.answer(target, request)
         elif self._has_held_requests and self._has_hung_up():
             response = server.pipeline.error_response(request, WriteAbandoned())
@@ -566,6 +571,12 @@ class Connection(TimedProtocol):
         if response.stream is None and should_gzip(response, head.headers.get("accept-encoding", "")):
             response.packed = await server.compressor.packed(response.body)
         return response, stamp
+
+    def _arrival(self) -> Arrival:
+        assert self._transport is not None, "a request has arrived"
+        address = self._transport.get_extra_info("sockname")
+        port = address[1] if isinstance(address, tuple) else 0
+        return Arrival(port, is_https=self._transport.get_extra_info("ssl_object") is not None)
 
     def _on_fast_path_result(self, response: bytes | Head) -> None:
         """Handle a fast path's result: a response, or a request that must fall back to the pipeline."""

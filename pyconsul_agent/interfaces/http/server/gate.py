@@ -111,6 +111,22 @@ class ACLGate:
         if not secret or not await self._is_known_token(secret, datacenter):
             raise refusal
 
+    async def has_own_token(self, request: Request) -> bool:
+        """Return whether the request brings a token, instead of using the anonymous or the agent's default token.
+
+        Raises TokenNotFound if that token is invalid, or RPCError.
+        """
+        secret = request_secret(request.query, request.headers)
+        if not secret:
+            return False
+        try:
+            return not (await self.identify(request)).is_anonymous
+        except TokenNotFound:
+            datacenter = request.query.get("dc") or request.query.get("datacenter") or self._datacenter
+            if datacenter == self._datacenter or not await self._is_known_token(secret, datacenter):
+                raise
+            return True
+
     async def _is_known_token(self, secret: str, datacenter: str) -> bool:
         from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
         from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest

@@ -14,6 +14,7 @@ The rules:
 * The header block of a PUT or POST states the length of the body, and what follows must have exactly that length.
 * Blocks with passwords are not cached, because response times would reveal them. Token secrets are too long to guess,
   and the response tells their holder whether they are valid anyway.
+* A browser's requests are never offered to this cache, because `site_guard` must see each of them.
 * An entry is made when the same bytes arrive for the second time. When the cache is full, the oldest header block is
   evicted. Whole requests are evicted all at once, because only the total size of their responses is tracked.
 """

@@ -128,6 +128,8 @@ async function send(path, { method = "GET", body, signal, isForWrite }) {
   if (!cluster.isLed && method === "GET" && !isForWrite) address.searchParams.set("stale", "");
   /** @type {Record<string, string>} */
   const headers = token() ? { "X-Consul-Token": token() } : {};
+  // Shows that this is no other site's request, also behind a proxy that rewrites Host.
+  if (method !== "GET") headers["X-Requested-With"] = "pyconsul";
   const content =
     body === undefined || body instanceof Uint8Array || typeof body === "string" ? body : JSON.stringify(body);
   try {
