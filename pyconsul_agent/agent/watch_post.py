@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
+from pyconsul_agent.errors import NetError
 from pyconsul_agent.watch.handler import HTTP, OUTPUT_BYTES_MAX
+from pyconsul_agent.wire.redaction import host_only
 
 
 class HTTPPoster:
@@ -22,5 +24,10 @@ class HTTPPoster:
             url=handler.url, method=handler.method, headers=tuple(headers), body=body, skip_verify=handler.skip_verify
         )
         response_body = HeadBuffer(OUTPUT_BYTES_MAX)
-        response = await self._client.ask(request, response_body, timeout_s=handler.timeout_s)
+        try:
+            response = await self._client.ask(request, response_body, timeout_s=handler.timeout_s)
+        except NetError as error:
+            # Use the cause, because the client's own error message includes the URL's path.
+            reason = error.__cause__ if isinstance(error.__cause__, NetError) else "invalid URL, request or response"
+            raise NetError(f'{handler.method.capitalize()} "{host_only(handler.url)}": {reason}') from None
         return response.status, response_body.data

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from urllib.parse import urlsplit
 
 from pyconsul_agent import patterns
 
 MASK = "***"
+SECRET_CHARACTERS_MIN = 6
 _SECRET_NAME = patterns.pattern(
     r"passw|passphrase|pwd|secret|token|credential|signature"
     r"|key(?![a-z])|(?<![a-z])(?:pass|pw|auth|sig|jwt|dsn)(?![a-z])",
@@ -15,7 +17,6 @@ _SECRET_NAME = patterns.pattern(
 )
 _URL_USER_INFO = patterns.pattern(r"""(?<=://)([^\s/?#"\\]*)@""")
 _NAME_VALUE_PAIR = patterns.pattern(r"""(?<![\w.-])([\w.-]+)=([^\s&;?"'\\]+)""")
-_COMMAND_OPTION = patterns.pattern(r"-[\w.-]+")
 _URL_AUTHORITY = patterns.pattern(r"(?:[^/?#]*@)?(?:\[[^\]/]*\]|[^:/?#@]*)(?::[0-9]*)?(?=[/?#]|\Z)")
 
 
@@ -30,16 +31,34 @@ def redacted(text: str) -> str:
     return _NAME_VALUE_PAIR.sub(lambda match: f"{match[1]}={MASK}" if is_secret_name(match[1]) else match[0], text)
 
 
-def redacted_arguments(argv: Sequence[str]) -> list[str]:
-    """Redact a command line, including the word after an option such as `--password`."""
-    words = []
-    for previous_argument, word in zip(("", *argv), argv, strict=False):
-        follows_secret_option = _COMMAND_OPTION.fullmatch(previous_argument) and is_secret_name(previous_argument)
-        if follows_secret_option and not word.startswith("-"):
-            words.append(MASK)
-        else:
-            words.append(redacted(word))
-    return words
+def program_only(argv: Sequence[str]) -> list[str]:
+    """Redact all arguments of a command line. No rule could find each secret in them, such as `-pPASSWORD`."""
+    return [word if number == 0 and "=" not in word else MASK for number, word in enumerate(argv)]
+
+
+def host_only(url: str) -> str:
+    """Return a URL's scheme, host and port. The path of a webhook is its secret."""
+    scheme, slashes, rest = url.partition("://")
+    authority = _URL_AUTHORITY.match(rest) if slashes and scheme.isalnum() else None
+    if authority is None:
+        return MASK
+    hidden_path = f"/{MASK}" if rest[authority.end() :].strip("/") else ""
+    return f"{scheme}://{authority[0].rpartition('@')[2]}{hidden_path}"
+
+
+def without_request_secrets(text: str, url: str, headers: Sequence[tuple[str, str]]) -> str:
+    """Hide a request's password, path, parameters and headers in its response, because receivers often quote them."""
+    parts = urlsplit(url)
+    secrets = [
+        parts.password or "",
+        *parts.path.split("/"),
+        *(pair.split("=", 1)[-1] for pair in parts.query.split("&")),
+        *(word for _, value in headers for word in value.split()),
+    ]
+    for secret in sorted(secrets, key=len, reverse=True):
+        if len(secret) >= SECRET_CHARACTERS_MIN:
+            text = text.replace(secret, "(hidden)")
+    return text
 
 
 def redacted_url(url: str) -> str:

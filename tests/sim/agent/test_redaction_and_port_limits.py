@@ -22,13 +22,16 @@ def test_check_and_watch_passwords_are_redacted():
             for number, url in enumerate(secret_urls)
         ]
         watches = [
-            {"type": "nodes", "handler_type": "http", "http_handler_config": {"path": url}} for url in secret_urls
+            {"type": "nodes", "handler_type": "http", "http_handler_config": {"path": url}}
+            for url in (*secret_urls, "http://10.0.0.11:1/tiger")
         ]
+        scripts = ({"args": ["mysql", "-ptiger"]}, {"args": "mysql -ptiger"}, {"handler": "mysql -ptiger"})
+        watches += [{"type": "event", "name": "never", **script} for script in scripts]
         api = await site.server(checks=checks, watches=watches, log_level="debug")
         outputs = [check["Output"] for check in (await api.ok("GET /v1/agent/checks")).values()]
         assert len(outputs) == 4 and all(":***@" in output for output in outputs)
         assert outputs[0].startswith("HTTP GET http://user:***@10.0.0.11:8500/v1/status/leader: 200")
-        assert any("watch handler" in line and ":***@" in line for line in site.log)
+        assert any("watch handler" in line and "http://10.0.0.11:1/***" in line for line in site.log)
         responses = [await api.ok(f"GET /v1/{path}") for path in ("agent/self", "agent/checks", "health/state/any")]
         assert "tiger" not in json.dumps(responses) + "".join(site.log)
 

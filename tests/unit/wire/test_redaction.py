@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.wire.redaction import redacted, redacted_arguments, redacted_url
+from pyconsul_agent.wire.redaction import host_only, program_only, redacted, redacted_url
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,21 @@ def test_text_secrets_are_redacted():
     assert redacted(text % (("tiger",) * 3)) == text % (("***",) * 3)
 
 
-def test_secret_option_values_are_redacted():
-    line = "probe --password %s -token=%s db --no-password --host token web"
-    assert redacted_arguments((line % ("tiger", "tiger")).split()) == (line % ("***", "***")).split()
+def test_only_the_program_of_a_command_line_is_shown():
+    assert program_only(["mysqladmin", "-ptiger", "ping"]) == ["mysqladmin", "***", "***"]
+    assert program_only(["PGPASSWORD=tiger", "psql"]) == ["***", "***"]
+
+
+@pytest.mark.parametrize(
+    ("url", "shown"),
+    [
+        ("https://hooks.example/services/tiger", "https://hooks.example/***"),
+        ("https://u:tiger@[::1]:8443?id=tiger", "https://[::1]:8443/***"),
+        ("http://hooks.example/a@tiger", "http://hooks.example/***"),
+        ("http://hooks.example/", "http://hooks.example"),
+        ("http://u:tiger/x@hooks.example/", "***"),
+        ("hooks.example/tiger?next=http://a", "***"),
+    ],
+)
+def test_only_the_host_of_a_webhook_is_shown(url, shown):
+    assert host_only(url) == shown

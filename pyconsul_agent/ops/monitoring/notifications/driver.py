@@ -28,11 +28,11 @@ from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.structs.notifications import NotificationStatus, NotificationTest, Receiver, ReceiverResult
+from pyconsul_agent.wire.redaction import without_request_secrets
 
 DELIVERY_TIMEOUT_S = 10.0
 RESPONSE_BYTES_MAX = 1024
 RESPONSE_CHARACTERS_SHOWN = 300
-SECRET_CHARACTERS_MIN = 6
 RETRY_AFTER_S_MAX = 300.0
 USER_AGENT = ("User-Agent", "pyconsul")
 
@@ -151,17 +151,7 @@ async def _test_result(label: str, delivery: Awaitable[str]) -> ReceiverResult:
 
 def response_text(body: bytes, url: str, secret_headers: Sequence[tuple[str, str]]) -> str:
     """Return the start of a body as one line. Receivers often quote the request, so its secrets are hidden."""
-    parts = urlsplit(url)
-    secrets = [
-        parts.password or "",
-        *parts.path.split("/"),
-        *(pair.split("=", 1)[-1] for pair in parts.query.split("&")),
-    ]
-    secrets += [word for _, value in secret_headers for word in value.split()]
-    text = body.decode(errors="replace")
-    for secret in sorted(secrets, key=len, reverse=True):
-        if len(secret) >= SECRET_CHARACTERS_MIN:
-            text = text.replace(secret, "(hidden)")
+    text = without_request_secrets(body.decode(errors="replace"), url, secret_headers)
     return " ".join(text.split())[:RESPONSE_CHARACTERS_SHOWN]
 
 
