@@ -62,6 +62,12 @@ def tokenize(text: str) -> list[str]:
     return [word for word in map(str.strip, _TOKEN_PATTERN.findall(text)) if word]
 
 
+def has_secret(address: str) -> bool:
+    """Return whether a cloud auto-join string sets one of the providers' secret keys."""
+    secret_keys = {key for keys in SECRET_KEYS.values() for key in keys}
+    return is_cloud_join(address) and not secret_keys.isdisjoint(tokenize(address)[::3])
+
+
 def without_secrets(address: str) -> str:
     """Redact a join address for display. In a cloud auto-join string, only values of known public keys are kept.
 

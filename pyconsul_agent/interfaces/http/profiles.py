@@ -16,8 +16,10 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
 
+from pyconsul_agent import patterns
 from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
+from pyconsul_agent.wire.redaction import MASK, program_only
 
 SECONDS_DEFAULT, SECONDS_MAX = 30.0, 300.0
 TRACE_SECONDS_DEFAULT, TRACE_STEP_S = 1.0, 0.02
@@ -25,6 +27,7 @@ ROWS_MAX = 100
 TASK_NAMES_MAX = 8
 FRAMES_MAX = 32
 PROFILER_BUSY_ERROR = "Could not enable CPU profiling: cpu profiling already in use"
+FLAG_NAME = patterns.pattern(r"--?[a-z][a-z0-9-]*")
 INDEX_PAGE = "cmdline\ngoroutine\nheap\nallocs\nprofile?seconds=30\nthreadcreate\ntrace?seconds=1\n"
 NO_SUCH_PROFILE = "no such profile: this agent runs on Python and has no Go runtime\n"
 
@@ -100,7 +103,17 @@ async def _sample_loop_delays(seconds: float) -> AsyncIterator[bytes]:
 
 
 def _cmdline() -> str:
-    return "\0".join(sys.argv)
+    """Return the command line without the flags' values, of which `-hcl`, `-encrypt` and others hold secrets."""
+    if sys.argv[1:2] != ["agent"]:  # the agent is embedded in a program, whose arguments are unknown
+        return "\0".join(program_only(sys.argv))
+    return "\0".join([*sys.argv[:2], *map(_flag_name_only, sys.argv[2:])])
+
+
+def _flag_name_only(argument: str) -> str:
+    name, equals_sign, _ = argument.partition("=")
+    if not FLAG_NAME.fullmatch(name):
+        return MASK
+    return f"{name}={MASK}" if equals_sign else name
 
 
 def _heap_report() -> str:

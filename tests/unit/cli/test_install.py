@@ -312,3 +312,36 @@ def test_alias_is_added_only_while_the_agent_is_stopped(system, monkeypatch):
     monkeypatch.setattr("os.kill", exit_on_signal)
     assert run()[0] == 0
     assert (links_at_signal, link.is_symlink(), system.state) == ([False], True, "active running")
+
+
+@pytest.mark.parametrize(
+    ("flag", "key"),
+    [
+        (f"-encrypt=tiger{'A' * 38}=", "encrypt"),
+        ('-hcl=acl { tokens { agent = "tiger" } }', "acl.tokens.agent"),
+        ('-hcl=acl_agent_token = "tiger"', "acl_agent_token"),
+        ('-hcl=services = [{ name = "web", token = "tiger" }]', "services.token"),
+        ('-hcl=heartbeat { url = "https://ping.example/tiger" }', "heartbeat.url"),
+        ('-hcl=check { name = "a", http = "http://u:tiger@db/", interval = "9s" }', "check.http"),
+        ("-retry-join=provider=aws tag_key=a tag_value=b access_key_id=c secret_access_key=tiger", "retry_join"),
+    ],
+)
+def test_secret_in_a_flag_is_kept_out_of_the_unit(system, flag, key):
+    code, _, err = run("-server", flag)
+    assert (code, f"cannot set {key}:" in err, "tiger" in err) == (1, True, False), err
+    assert not systemd.UNIT_FILE.exists()
+
+
+def test_flags_that_only_mention_secrets_are_installed(system):
+    acl = '-hcl=acl { token_ttl = "30s", enable_token_persistence = true }'
+    watch = '-hcl=watches = [{ type = "key", key = "app/token", args = ["true"] }]'
+    assert run(acl, watch, "-retry-join=provider=aws tag_key=a tag_value=b")[0] == 0
+
+
+def test_snapshots_ca_key_is_passed_to_the_first_start(system, tmp_path):
+    (tmp_path / "a.snap").write_text("archive")
+    (tmp_path / "consul-ca.key").write_text("key")
+    assert run("-init", f"-restore={tmp_path}/a.snap", "-skip-encrypted-ca")[0] == 0
+    ((drop_in, files),) = system.starts
+    assert files == {"restore.a.snap": ("archive", 0o640), "consul-ca.key": ("key", 0o640)}
+    assert ("-skip-encrypted-ca" in drop_in, "-skip" in systemd.UNIT_FILE.read_text()) == (True, False)
