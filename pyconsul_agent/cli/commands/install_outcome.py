@@ -26,6 +26,8 @@ from pyconsul_agent.hostport import dialable_host, endpoint
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24
+SERVER_TOKEN_USES = 2
+"""Enough for a cluster of three, after which the printed token opens nothing. A server gets all of the secrets."""
 TOKEN_VARIABLES = ("CONSUL_HTTP_TOKEN", "CONSUL_HTTP_TOKEN_FILE")
 TOKEN_ATTEMPTS_MAX = 40
 """The maximum number of attempts to create a join token.
@@ -84,12 +86,17 @@ def report(context: Context, options: Options, outcome: Outcome, *, has_created_
     command = f"sudo pyconsul install {' '.join(_join_flags(options))} -join-token-file /dev/stdin"
     for role, token in tokens.items():
         context.print_line(f"  a {role}:  echo {token} | {command}")  # sudo logs its arguments, but not its input
+    context.print_line(
+        f"The first command adds {SERVER_TOKEN_USES} servers. For each further one, run "
+        "`sudo pyconsul cluster token -server -uses 1`."
+    )
     context.print_line(f"Keep a copy of {options.data_dir}/backup.key: you need it to restore backups.")
     return 0
 
 
 def _join_token(context: Context, options: Options, role: str) -> str:
-    create_call = command_calls.enrollment("POST", "tokens", {"Subject": role, "TTL": TOKEN_HOURS * 3600})
+    terms = {"Subject": role, "TTL": TOKEN_HOURS * 3600, "Uses": SERVER_TOKEN_USES if role == "server" else 0}
+    create_call = command_calls.enrollment("POST", "tokens", terms)
     for _ in range(TOKEN_ATTEMPTS_MAX):
         try:
             api = next(_clients(context, options, ADMIN_FILE))

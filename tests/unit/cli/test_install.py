@@ -69,6 +69,7 @@ def test_first_server_prints_join_commands(system):
         "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",
         f"  a server:  echo PYC1-server-x | sudo pyconsul install {flags}",
         f"  a client:  echo PYC1-client-x | sudo pyconsul install {flags}",
+        "The first command adds 2 servers. For each further one, run `sudo pyconsul cluster token -server -uses 1`.",
         f"Keep a copy of {install.DATA_DIR}/backup.key: you need it to restore backups.",
     ]
     assert " -init\n" in system.starts[0][0]
