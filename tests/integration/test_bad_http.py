@@ -28,6 +28,7 @@ SCRIPT = "<script>alert(1)</script>"
 @pytest.fixture(scope="module")
 def agent(tmp_path_factory):
     limits = 'performance { raft_multiplier = 1 } log_level = "DEBUG" ui_config { enabled = true }'
+    limits += " limits { http_max_conns_per_client = 200 }"
     agent = Agent(tmp_path_factory.mktemp("bad"), IP, "n1", "-server", "-bootstrap", "-hcl", limits).start()
     agent.wait_leader()
     yield agent

@@ -150,11 +150,11 @@ SERVER = {**BASE, "server": True, "bootstrap": True, "performance": {"raft_multi
 
 def test_https_is_counted_separately_only_while_no_limit_is_set():
     async def scenario(harness):
-        assert harness.agent._http.counts_https_separately
+        assert harness.agent._http.has_default_limits
         for limits, is_separate in (({"http_max_conns_per_client": 200}, False), ({"rpc_max_burst": 5}, True)):
             harness.write({**SERVER, "limits": limits})
             await harness.agent.reload()
-            assert harness.agent._http.counts_https_separately == is_separate
+            assert harness.agent._http.has_default_limits == is_separate
 
     run(scenario, SERVER)
 

@@ -186,7 +186,7 @@ def test_https_connections_can_have_their_own_limit(monkeypatch, limit, is_separ
         for writer in writers:
             writer.transport.abort()
 
-    with_https(make_agent_tls(), scenario, connections_per_client=limit, counts_https_separately=is_separate)
+    with_https(make_agent_tls(), scenario, connections_per_client=limit, has_default_limits=is_separate)
 
 
 @pytest.mark.gate

@@ -36,6 +36,8 @@ UNIX_MODE = 0o600
 CONNECTIONS_PER_CLIENT_MAX = 200
 HTTPS_CONNECTIONS_PER_CLIENT_MAX = 1000
 """compat: at Consul, an HTTPS client's blocking queries share one HTTP/2 connection. Here, each needs its own."""
+LOCAL_CONNECTIONS_MAX = 2000
+"""compat: the default limit for a loopback address or a Unix socket, which all programs of the host share."""
 CONNECTIONS_MAX = 16_384
 HANDSHAKE_TIMEOUT_S = 5.0
 LAST_REQUEST_S = 0.25
@@ -53,7 +55,7 @@ class HTTPServer:
         log: Log,
         *,
         connections_per_client: int = CONNECTIONS_PER_CLIENT_MAX,
-        counts_https_separately: bool = False,
+        has_default_limits: bool = False,
         head_bytes_max: int = 0,
         handshake_timeout_s: float = HANDSHAKE_TIMEOUT_S,
         timeouts: Timeouts | None = None,
@@ -78,7 +80,7 @@ class HTTPServer:
         self._handshakes: list[Handshakes] = []
         self._clients = PeerQuotas(CONNECTIONS_MAX, connections_per_client)
         self.limit_log = LimitLog(clock.monotonic, log.warn, "HTTP connection limit reached")
-        self.counts_https_separately = counts_https_separately
+        self.has_default_limits = has_default_limits
         self._last_refusal: tuple[str, bool] | None = None
         """The client that was refused last, and whether it used HTTPS."""
         self._connections: dict[Connection, str | None] = {}
@@ -195,9 +197,11 @@ class HTTPServer:
     def _quota(self, client: str, is_https: bool) -> tuple[str | None, int]:
         """Return the key under which a client's connection is counted, and the limit for that key."""
         limit = self._clients.per_peer_max
+        if self.has_default_limits and (client in ("", "::1") or client.startswith("127.")):
+            limit = LOCAL_CONNECTIONS_MAX
         # An operator who raises the limit wants more connections, so HTTPS must not lose the default's own quota.
         is_raised = limit > CONNECTIONS_PER_CLIENT_MAX
-        if is_https and (self.counts_https_separately or is_raised):
+        if is_https and (self.has_default_limits or is_raised):
             return f"https://{client}", max(limit, HTTPS_CONNECTIONS_PER_CLIENT_MAX)
         return client, limit
 
