@@ -417,3 +417,10 @@ def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path
         assert code == 0
         assert "secrets.hcl: acl.tokens.agent_file: the file does not exist" in err
     assert active() == "2"
+
+
+def test_second_upgrade_of_the_same_version_keeps_the_rollback(system):
+    for words in (["2"], ["3"], ["3", "-with", "extra==1"], ["3", "-with", "extra==2"]):
+        assert command("upgrade", *words)[0] == 0
+    assert installed_releases() == ["1", "4"]
+    assert (command("upgrade", "-rollback")[0], active()) == (0, "2")
