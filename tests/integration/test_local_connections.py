@@ -2,7 +2,9 @@
 
 import pytest
 
-from tests.support.processes import Agent, dial, worker_ip
+from tests.support.addresses import worker_ip
+from tests.support.agents import Agent
+from tests.support.sockets import dial
 
 pytestmark = pytest.mark.process
 
