@@ -14,7 +14,7 @@ from typing import Any
 from conformance.stack.enrolled import LATEST, EnrolledCluster
 from conformance.stack.machines import Lan
 from conformance.stack.traffic import ANSWER, ask, billing
-from conformance.stack.walk import Walk, provide_programs, soon
+from conformance.stack.walk import Walk, provide_programs, soon, vault_variables
 
 COUNTER = "jobs/report/count"
 REPORT_RULES = """
@@ -74,7 +74,7 @@ class LivedInCluster(EnrolledCluster):
 
     def vault(self, arguments: str) -> str:
         """Run a `vault` command with the root token, and return its output. Raises ValueError."""
-        variables = f"VAULT_ADDR=http://{self.client.address}:8200 VAULT_TOKEN={self._vault_secret('Root Token')}"
+        variables = vault_variables(self.client, self._vault_secret("Root Token"))
         return self.client.run(f"{variables} vault {arguments}")
 
     def change_secrets(self) -> None:

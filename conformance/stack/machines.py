@@ -151,6 +151,10 @@ class Lan:
         """Put a program into the PATH of all machines."""
         (self.folder / "bin" / name).symlink_to(path)
 
+    def export(self, **variables: str) -> None:
+        """Set variables in all later shells of all machines."""
+        self._environ.update(variables)
+
     def add(self, name: str, address: str) -> Machine:
         """Add a machine with nothing running on it."""
         machine = Machine(name, address, self.folder, self._environ)

@@ -35,6 +35,11 @@ def soon(look: Callable[[], Any], what: str) -> Any:
     return wait_for(look, what, every_s=0.25)
 
 
+def vault_variables(host: Machine, token: str) -> str:
+    """Return the assignments with which a `vault` command reaches the guide's Vault on this machine."""
+    return f"VAULT_ADDR=https://{host.address}:8200 VAULT_CACERT=vault-agent-ca.pem VAULT_TOKEN={token}"
+
+
 class Walk:
     """The scenario's steps, in order. `plugins` is the search path for the CNI plugins."""
 
@@ -67,7 +72,7 @@ class Walk:
         return ask(self._host)
 
     def _ask_nomad(self, path: str) -> Any:
-        return self._host.call(f"GET {path}", port=4646).json()
+        return json.loads(self._host.run(f"curl -fsS --cacert nomad-agent-ca.pem https://{LOCAL}:4646{path}"))
 
     def _root(self) -> Any:
         return next(root for root in self._api("GET /v1/connect/ca/roots")["Roots"] if root["Active"])
@@ -85,7 +90,7 @@ class Walk:
             "disable_update_check": True,
         }
         self._host.write(f"{name}.json", json.dumps(config | role))
-        words = ("nomad", "agent", f"-config={name}.json", "-config=nomad-consul.hcl")
+        words = ("nomad", "agent", f"-config={name}.json", f"-config={name}-tls.hcl", "-config=nomad-consul.hcl")
         self._host.start(name, *words, token="nomad.token")
 
     def start(self) -> None:
@@ -95,14 +100,18 @@ class Walk:
         self._start_nomad_server()
         vault.write("vault-policy.hcl", server)
         vault.run("> vault.token", server)
+        vault.run("tls ca create", host)
         vault.write("vault.hcl", host)
         host.start("vault", "vault", "server", "-config=vault.hcl", token="vault.token")
-        soon(lambda: host.run(f"curl -fsS http://{host.address}:8200/v1/sys/seal-status"), "Vault listens")
+        status_url = f"https://{host.address}:8200/v1/sys/seal-status"
+        soon(lambda: host.run(f"curl -fsS --cacert vault-agent-ca.pem {status_url}"), "Vault listens")
         vault.run("operator init", host)
         self._start_nomad_client()
         soon(lambda: self._api("GET /v1/health/service/vault?passing&tag=active"), "Vault is active")
         vault.write("connect-policy.hcl", host)
         vault.run("enable approle", host)
+        for machine in self._cluster.servers:
+            vault.run("install -D", machine)
         vault.run("-config-file ca.json", server)
         soon(lambda: "Vault" in self._root()["Name"], "Vault keeps its data here and is the CA")
         self._let_workloads_log_in()
@@ -117,6 +126,11 @@ class Walk:
         server, host, nomad = self._server, self._host, self._nomad
         nomad.write("nomad-policy.hcl", server)
         nomad.run("> nomad.token", server)
+        nomad.run("tls ca create", host)
+        # The steps that are not the guide's run in other shells, which need its variables too.
+        self._cluster.lan.export(NOMAD_ADDR=f"https://{LOCAL}:4646", NOMAD_CACERT=str(host.path("nomad-agent-ca.pem")))
+        nomad.write("nomad-tls.hcl", host)
+        host.write("nomad-client-tls.hcl", host.path("nomad-tls.hcl").read_text().replace("-server-", "-client-"))
         nomad.write("nomad-consul.hcl", host)
         role = {"server": {"enabled": True, "bootstrap_expect": 1}, "addresses": {"http": f"{LOCAL} {host.address}"}}
         self._start_nomad("nomad", role)
@@ -129,7 +143,9 @@ class Walk:
     def _let_workloads_log_in(self) -> None:
         soon(lambda: [node["Status"] for node in self._ask_nomad("/v1/nodes")] == ["ready"], "Nomad is ready")
         # These machines do not forward `.consul`, and this Nomad advertises its loopback address.
-        self._nomad.run("nomad setup", self._server, {"nomad.service.consul": self._host.address})
+        for server in self._cluster.servers:
+            server.run(f"echo {self._host.address} nomad.service.consul >> /etc/hosts")
+        self._nomad.run("nomad setup", self._server)
 
     def job(self) -> None:
         """Run the job with two sidecars and two gateways."""
@@ -196,7 +212,7 @@ class Walk:
         """Seal Vault, and check that everything except signing new certificates keeps working."""
         host, keys = self._host, self._host.path("vault.keys").read_text()
         (key,), (token,) = (re.findall(rf"{name}: (\S+)", keys) for name in ("Unseal Key 1", "Initial Root Token"))
-        operator = f"VAULT_ADDR=http://{host.address}:8200 VAULT_TOKEN={token} vault operator"
+        operator = f"{vault_variables(host, token)} vault operator"
         with traffic(host) as answers:
             host.run(f"{operator} seal")
             response = host.call("GET /v1/agent/connect/ca/leaf/new", token=self._cluster.admin)
