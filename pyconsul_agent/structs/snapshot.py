@@ -11,6 +11,8 @@ SAVE, RESTORE = 0, 1
 """The values of `SnapshotRequest.op`."""
 BACKUP_HEADER = "X-Pyconsul-Backup"
 """The HTTP header with `SnapshotResponse.backup`, percent-encoded."""
+SHARED_KEY_NAME = "consul-ca.key"
+"""The name of the key file that a restore looks for next to an archive."""
 SEALED_CA_ADVICE = (
     "Pass the snapshot's key file to `snapshot restore -ca-key-file`. If that file is lost, "
     "`snapshot restore -skip-encrypted-ca` restores everything else, and the Connect CA gets a new root."

@@ -15,6 +15,7 @@ def test_loopback_is_not_held_to_200_connections_by_default(tmp_path):
     agent = Agent(tmp_path, IP, "n1", "-server", "-bootstrap").start()
     connections = []
     try:
+        agent.wait_leader()
         connections.extend(dial(IP, 8500, source="127.0.0.1") for _ in range(300))
         for connection in connections:
             connection.sendall(b"GET /v1/status/peers HTTP/1.1\r\nHost: x\r\n\r\n")

@@ -12,8 +12,8 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedCluster
-from pyconsul_agent.ops.cluster.recovery.sealed_ca import SHARED_KEY_NAME
 from pyconsul_agent.structs.enrollment import SERVER
+from pyconsul_agent.structs.snapshot import SHARED_KEY_NAME
 
 
 def run_verify(context: Context, arguments: Sequence[str]) -> int:

@@ -23,6 +23,7 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID
 from pyconsul_agent.structs.enrollment import Trust
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
+from pyconsul_agent.structs.snapshot import SHARED_KEY_NAME
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import GZIP_MAGIC, ArchiveReader
 
@@ -104,7 +105,7 @@ class SavedCluster(Archive):
         }
         self._read_state_with_ca: Callable[[], Iterator[bytes]] | None = None
         is_sealed = any(row.id == SEALED_CA_STATE_ID for row in tables.ca_provider.scan())
-        if is_sealed and files.exists(key_path := posixpath.join(posixpath.dirname(path), sealed_ca.SHARED_KEY_NAME)):
+        if is_sealed and files.exists(key_path := posixpath.join(posixpath.dirname(path), SHARED_KEY_NAME)):
             self._read_state_with_ca = self._decrypt_ca(key_path)
         self.lacks_connect_ca = is_sealed and self._read_state_with_ca is None
 

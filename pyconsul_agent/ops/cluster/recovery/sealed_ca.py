@@ -18,8 +18,6 @@ from pyconsul_agent.wire.msgpack import build, encode
 from pyconsul_agent.wire.snapshot import ArchiveReader, write_archive
 from pyconsul_agent.wire.snapshot_records import is_ca_sealed, record_spans
 
-SHARED_KEY_NAME = "consul-ca.key"
-"""The name of the key file that a restore looks for next to an archive."""
 KEY_BYTES, NONCE_BYTES = 32, 12
 KEY_FILE_BYTES_MAX = 1024
 PIECE_BYTES = 16 * 1024
