@@ -90,4 +90,4 @@ def test_cluster_of_the_guide_reports_faults_and_its_backups_open_elsewhere(lan)
         server.run("systemctl reload pyconsul")
     wait_for_message(received, NO_WEB)
     wait_for_message(received, "CRITICAL in dc1: The cluster: quota-exceeded")
-    assert received().count("heartbeat\n") > 1
+    assert received().count("heartbeat /UUID\n") > 1
