@@ -67,6 +67,8 @@ def test_ca_survives_handover_between_consul_and_pyconsul(start: Start, real: tu
 
         archive = f"{folder}/ours.snap"
         assert our_server.command(OURS, "snapshot", "save", archive)[0] == 0, "ours saves an archive"
+        key_flag = f"-ca-key-file={folder}/consul-ca.key"
+        assert our_server.command(OURS, "snapshot", "save", key_flag, f"{archive}.encrypted")[0] == 0
         _hand_over(our_server, third)
         _assert_signs(third, first, second, certificates=2)
         _check_restore(third, archive)
@@ -74,12 +76,15 @@ def test_ca_survives_handover_between_consul_and_pyconsul(start: Start, real: tu
 
 def _check_restore(real_server: Agent, archive: str) -> None:
     saved_root, done = _active(real_server), (0, "Restored snapshot\n")
-    assert real_server.command(real_server.program, "snapshot", "restore", archive) == done, (
-        "the real command restores it"
-    )
+    encrypted_archive = f"{archive}.encrypted"
+    assert real_server.command(real_server.program, "snapshot", "restore", encrypted_archive) == done
     wait_for(lambda: _active(real_server) not in ("", saved_root), "without the key there is a new root")
     _assert_signs(real_server, _active(real_server), certificates=1)
-    assert real_server.command(OURS, "snapshot", "restore", archive) == done, "our command restores it"
+    assert real_server.command(OURS, "snapshot", "restore", encrypted_archive) == done, "our command decrypts it"
+    _assert_signs(real_server, saved_root, certificates=2)
+    assert real_server.command(OURS, "snapshot", "restore", "-skip-encrypted-ca", encrypted_archive) == done
+    wait_for(lambda: _active(real_server) not in ("", saved_root), "a skipped CA is replaced")
+    assert real_server.command(real_server.program, "snapshot", "restore", archive) == done, "one file is enough"
     _assert_signs(real_server, saved_root, certificates=2)
 
 

@@ -22,7 +22,8 @@ def site():
     with create_machines(3) as (first, client, spare):
         lines = first.ok("sudo pyconsul install -init").splitlines()
         assert lines[0].startswith("Cluster dc1 is running, with TLS, ACLs and gossip encryption.")
-        assert lines[3:] == ["Keep a copy of /var/lib/pyconsul/backup.key: you need it to restore backups."]
+        assert lines[3].startswith("The first command adds 2 servers.")
+        assert lines[4:] == ["Keep a copy of /var/lib/pyconsul/backup.key: you need it to restore backups."]
         commands = dict(re.fullmatch(r"  a (\w+):  (echo .*)", line).groups() for line in lines[1:3])
         join_output = client.ok(f"umask 077; {commands['client']}")
         assert join_output == "m2 is running as a client of dc1, a cluster of 2."

@@ -66,7 +66,7 @@ def test_reboots_cause_no_error_dead_instance_or_alert():
         for machine in site.members:
             reboot_unnoticed(site, machine)
         received = log_of(site.outside, "receiver")
-        print(received.replace("heartbeat\n", ""))
+        print(received.replace("heartbeat /UUID\n", ""))
         assert "CRITICAL" not in received
 
 
