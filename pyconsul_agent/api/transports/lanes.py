@@ -32,7 +32,7 @@ _CHECK_UPDATE_PATHS = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "p
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """Limits on a process's concurrent requests to one agent. By default, an agent accepts 200 connections per address.
+    """Limits on a process's concurrent requests to one agent. An agent accepts 200 connections from another host.
 
     Excess `calls` are queued. Excess `watches` (blocking queries) poll once a second instead of blocking.
     """

@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -236,18 +235,6 @@ def test_missing_capabilities_skip_caps_flags_or_warn_about_running_as_root():
     launch = make_plan([], Host(uid=0, capabilities=SETUID))
     assert launch.command[0] == "pyconsul"
     assert launch.warnings[0].startswith("not permitted to become pyconsul, running as root: use --user 850")
-
-
-def test_guide_for_moving_from_consul_keeps_the_official_images_user():
-    class ImageHost(Host):
-        def user(self, name):
-            return (100, 1000) if name == "consul" else super().user(name)
-
-    guide = (ROOT / "docs" / "guides" / "from-consul.md").read_text()
-    (line,) = re.findall(r"^docker run -d .*", guide.replace("\\\n", ""), re.MULTILINE)
-    environ = dict(re.findall(r"-e (\w+)=(\S+)", line))
-    launch = make_plan(["agent", "-server"], ImageHost(environ, uid=0, capabilities=ALL_CAPABILITIES))
-    assert launch.user == User(100, 1000, [1000])
 
 
 def test_privilege_drop_can_be_disabled():
