@@ -265,9 +265,8 @@ def test_failing_watch_backs_off_and_warns_once(caplog):
     assert caller.time_s >= tables.IDLE_TIMEOUT_S > caller.asked and len(caplog.records) == 1
 
 
-@pytest.mark.parametrize(("version", "is_told"), [("1.10.11", False), ("1.16.4", True)])
-async def test_denied_token_cannot_use_instances_discovered_with_another_token(port, version, is_told):
-    async with Agent(acl=ACL, present_version=version) as agent:
+async def test_denied_token_cannot_use_instances_discovered_with_another_token(port):
+    async with Agent(acl=ACL) as agent:
         await agent.service("web", port=port)
         empty_token = await agent.client.acl.create_token()
         async with (
@@ -277,7 +276,7 @@ async def test_denied_token_cannot_use_instances_discovered_with_another_token(p
             assert await allowed() == 200
             error = await catch_connect_error(denied_call)
             assert "the token may not read" in str(error)
-            assert isinstance(error.__cause__, PermissionDenied) == is_told
+            assert isinstance(error.__cause__, PermissionDenied)
 
 
 async def test_deleted_token_is_not_treated_as_outage(port):

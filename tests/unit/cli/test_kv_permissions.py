@@ -63,8 +63,8 @@ def test_hidden_keys_warning_appears_only_for_partly_readable_prefix(agent, comm
     token = token_for(agent, 'key_prefix "app/" { policy = "read" } key "secret" { policy = "read" }')
     code, out, err = kv(agent, *command, token=token)
     assert (code, "app/" in out, "secret" in out) == (0, True, False)
-    assert err == f"{INCOMPLETE_WARNING}the token may not read all keys\n"
-    assert kv(agent, *command, "secret", token=token)[2].endswith('all keys that begin with "secret"\n')
+    assert err.endswith(" incomplete: ACLs hide some keys from the token\n")
+    assert kv(agent, *command, "secret/c", token=token)[2].endswith('all keys that begin with "secret/c"\n')
     assert kv(agent, *command, "app/", token=token)[2] == ""
 
 

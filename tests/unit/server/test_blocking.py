@@ -182,7 +182,7 @@ def test_read_after_restore_does_not_block_on_reverted_index(had_state, index, s
         pytest.param(False, 0, (20, 0), id="no wait"),
         pytest.param(False, 4, (20, 0), id="before the row"),
         pytest.param(False, 5, (20, 1), id="the row's index"),
-        pytest.param(False, 19, (20, 1), id="lost index"),
+        pytest.param(False, 19, (5, 1), id="a watcher with a lost index sees it fall"),
         pytest.param(False, 20, (20, 10), id="restore index"),
         pytest.param(True, 0, (5, 0), id="key, no wait"),
         pytest.param(True, 5, (5, 10), id="key, its own index"),
