@@ -54,7 +54,7 @@ def test_only_a_valid_token_exempts_a_request_with_acls():
             assert statuses(agent, "PUT /v1/kv/a", "page.example", page | {"X-Consul-Token": token}) == {status}, token
         assert statuses(agent, f"GET /v1/kv/a?token={SECRET}", "page.example") == {200}
         assert statuses(agent, "GET /debug/pprof/cmdline", "page.example") == {403}
-        for line in ("GET /ui/", "OPTIONS /v1/kv/a"):
+        for line in ("GET /ui/", "GET /v1/catalog/datacenters", "OPTIONS /v1/kv/a"):
             assert statuses(agent, line, "page.example") == {200}, line
 
 
