@@ -24,7 +24,9 @@ GUARD = SiteGuard(["*.consul", "Listed.example.com", "*.corp.example."], {})
         ({"user-agent": "Mozilla/5.0 (Windows NT; Windows NT 10.0; en-US) WindowsPowerShell/5.1.22621"}, False),
         ({"user-agent": "node", "accept-language": "*", "sec-fetch-mode": "cors"}, False),
         ({"user-agent": FIREFOX}, True),
-        ({"user-agent": "curl/8.5.0", "accept-language": "*"}, True),
+        ({"user-agent": "Deno/2.8.0", "accept-language": "*"}, False),
+        ({"user-agent": "Deno/2.8.0", "accept-language": "*", "connection": "keep-alive"}, True),
+        ({"user-agent": "curl/8.5.0", "accept-language": "de"}, True),
         ({"origin": "null"}, True),
     ],
 )

@@ -4,7 +4,7 @@ A page has two ways in. Its own host name can come to resolve to the agent (DNS 
 the API for the page's own site. Or it sends a POST to the agent's address, which needs no permission from the agent.
 
 Such a page can add most headers to its requests, and in some browsers it can replace `User-Agent`. It can neither set
-`Host`, `Origin`, `Via` and `Sec-Fetch-*`, nor remove `Accept-Language`. This module does no I/O.
+`Host`, `Origin`, `Via` and `Sec-Fetch-*`, nor remove `Accept-Language` and `Connection`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -44,12 +44,17 @@ def is_from_browser(headers: Mapping[str, str]) -> bool:
     """Return whether a browser may have sent these headers. Only such requests need the guard."""
     if "origin" in headers or "sec-fetch-site" in headers:
         return True
-    if "accept-language" in headers and "sec-fetch-mode" not in headers:  # only Node.js sends both but no site
+    if "accept-language" in headers and not _is_runtime_fetch(headers):
         return True
     user_agent = headers.get("user-agent")
     if user_agent is None or not user_agent.startswith("Mozilla/"):
         return False
     return any(engine in user_agent for engine in BROWSER_ENGINES)  # PowerShell also calls itself Mozilla
+
+
+def _is_runtime_fetch(headers: Mapping[str, str]) -> bool:
+    """Return whether a request with `Accept-Language` but no `Sec-Fetch-Site` is from `fetch` in Node.js or Deno."""
+    return "sec-fetch-mode" in headers or (headers["accept-language"] == "*" and "connection" not in headers)
 
 
 class SiteGuard:
