@@ -55,7 +55,7 @@ PREFETCH_RETRY_S = (0.1, 60.0)
 """The initial and maximum delay between prefetch attempts."""
 RECENT_S = 1.0
 FETCH_PATIENCE_S = 0.5
-"""For `get_latest`: the age at which a reply is fetched again, and how long a caller waits for that."""
+"""For `get_latest`: the age at which a reply is fetched again, and how long after that callers wait."""
 OVERFLOW_WARNING = (
     "The cache for ?cached and DNS is full, and evicts entries that are in use. "
     "They will be unavailable while the servers are unreachable"
@@ -223,8 +223,9 @@ class Cache:
         slot = self._slots.get(cache_key(kind, request))
         if slot is None or cached.age_s <= RECENT_S:
             return cached.value
+        elapsed_s = 0.0 if slot.task is None else self._clock.monotonic() - slot.task_started_at
         try:
-            async with timeout(0 if _is_outage(slot.entry.error) else FETCH_PATIENCE_S):
+            async with timeout(0 if _is_outage(slot.entry.error) else max(FETCH_PATIENCE_S - elapsed_s, 0)):
                 return (await self.get(kind, replace(request, must_revalidate=True))).value
         except TimeoutError:
             return cached.value
@@ -348,6 +349,7 @@ class Cache:
             slot = self._slots[key] = FetchSlot(entry, authorizer, kind.name, kind.method)
             self._remove_slots(evicted_entries)
         if slot.task is None:
+            slot.task_started_at = now
             slot.task = asyncio.get_running_loop().create_task(self._refresher.run(slot, request))
             slot.task.add_done_callback(lambda task: self._on_fetch_done(slot, task))
         slot.retry_now.set()

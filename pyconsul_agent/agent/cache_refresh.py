@@ -77,6 +77,7 @@ class FetchSlot:
         self.request: Any = None
         """The query as a stale read that does not block. Its task sets it."""
         self.task: asyncio.Task[None] | None = None
+        self.task_started_at = 0.0
         self.fetches = Notifier()
         self.retry_now = asyncio.Event()
         self.older_reply: QueryMeta | None = None

@@ -46,6 +46,17 @@ def test_first_lookup_after_a_failover_or_a_deletion_shows_it():
     simulate(scenario)
 
 
+def test_only_the_start_of_an_unanswered_fetch_delays_lookups():
+    async def scenario(site):
+        server, client, _ = await start(site)
+        server.node.kill(power_loss=True)
+        await asyncio.sleep(2)
+        delays_s = [(await resolve(client))[2] for _ in range(5)]
+        assert sum(delays_s) < FETCH_PATIENCE_S + 0.05
+
+    simulate(scenario)
+
+
 @pytest.mark.parametrize("is_silent", [False, True])
 def test_last_result_outlasts_the_servers_and_comes_at_once_when_that_is_known(is_silent):
     async def scenario(site):
