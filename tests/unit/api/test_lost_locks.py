@@ -86,6 +86,27 @@ def test_inner_lock_propagates_outer_interrupt_and_releases(consul):
     assert consul.client.sessions.all() == []
 
 
+def test_pending_interrupt_does_not_stall_a_traced_thread(consul, looks):
+    results, is_waiting = queue.SimpleQueue(), threading.Event()
+    started_at = time.monotonic()
+
+    def produce(lock):
+        is_waiting.wait()
+        sys.settrace(lambda *_: None)  # as a debugger or coverage does
+        lose(lock)
+        looks()
+        results.put(contextlib.nullcontext())  # a call of a Python function
+
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        producer = threading.Thread(target=produce, args=[lock])
+        producer.start()
+        is_waiting.set()
+        results.get(timeout=PATIENCE_S)
+        work()
+    producer.join()
+    assert time.monotonic() - started_at < PATIENCE_S
+
+
 def test_swallowed_interrupt_is_raised_again(consul):
     with pytest.raises(LockLost), consul.client.lock("job") as lock:
         try:
