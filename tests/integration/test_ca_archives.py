@@ -3,6 +3,7 @@
 import gzip
 import io
 import json
+import os
 import tarfile
 
 import pytest
@@ -65,7 +66,10 @@ def test_restore_without_the_ca_key_changes_nothing(agent, tmp_path):
     agent.send("PUT", "/v1/kv/color", b"saved")
     code, notice = run(agent, "snapshot save -ca-key-file=safe.key a.snap")
     assert (code, notice.startswith("Created safe.key: ")) == (0, True)
+    os.utime(tmp_path / "safe.key", (0, 0))
     assert run(agent, "snapshot save -ca-key-file=safe.key b.snap") == (0, "")
+    modified = [(tmp_path / name).stat().st_mtime_ns for name in ("a.snap", "safe.key", "b.snap")]
+    assert modified == sorted(modified), "retention by age keeps the key, and the newest file is the archive"
     assert b"PRIVATE KEY" not in gzip.decompress((tmp_path / "a.snap").read_bytes())
     assert (tmp_path / "safe.key").stat().st_mode & 0o777 == 0o600
     agent.send("PUT", "/v1/kv/color", b"later")
