@@ -11,7 +11,7 @@ from typing import Any
 from pyconsul_agent.cli.archives import read_archive, read_chunks
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.snapshot_records import iter_records
+from pyconsul_agent.wire.snapshot_records import is_ca_sealed, iter_records
 
 _NAME_FIELD_BY_RECORD_TYPE: dict[int, bytes] = {
     CommandType.KVS: b"Key",
@@ -33,6 +33,10 @@ class Lineage(Record):
     server_ids: frozenset[str]
     create_indexes: dict[int, int]
     """The `CreateIndex` of each row, by the hash of its identity."""
+    ca_roots: frozenset[int]
+    """The rows that are roots of the Connect CA."""
+    hides_ca: bool
+    """Whether the Connect CA is encrypted, so that its roots are unknown."""
 
     def continues(self, earlier: Lineage) -> bool:
         """Return whether ordinary writes can have led from the earlier state to this one."""
@@ -40,32 +44,42 @@ class Lineage(Record):
             return False
         # A new cluster may have passed the old index. It has then created rows at indexes that the earlier archive
         # covers, although that archive does not have them.
-        for row, create_index in self.create_indexes.items():
-            if 0 < create_index <= earlier.index and row not in earlier.create_indexes:
+        rows, earlier_rows = self._rows_comparable_with(earlier), earlier._rows_comparable_with(self)
+        for row in rows - earlier_rows:
+            if 0 < self.create_indexes[row] <= earlier.index:
                 return False
         # Servers that are all new must have been restored from the earlier archive, and so have all of its rows.
         if self.server_ids.isdisjoint(earlier.server_ids):
-            return earlier.create_indexes.keys() <= self.create_indexes.keys()
+            return earlier_rows <= rows
         return True
+
+    def _rows_comparable_with(self, other: Lineage) -> set[int]:
+        return self.create_indexes.keys() - (self.ca_roots if other.hides_ca else ())
 
 
 def read_lineage(path: str) -> Lineage:
     """Read a whole archive. Raises OSError, or DecodeError if it is damaged."""
     keys_index = 0
     create_indexes: dict[int, int] = {}
+    ca_roots: set[int] = set()
+    ca_records: list[tuple[int, Any, int]] = []
     with open(path, "rb") as file, tempfile.TemporaryFile() as state:
         meta = read_archive(file, state.write)
         state.seek(0)
-        for kind, record, _ in iter_records(read_chunks(state)):
+        for kind, record, end in iter_records(read_chunks(state)):
             if not isinstance(record, dict):
                 continue
+            if kind in (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER):
+                ca_records.append((kind, record, end))
             if kind == CommandType.INDEX and record.get(b"Key") == b"kvs":
                 keys_index = record.get(b"Value", 0)
             elif (row := _identify(kind, record)) is not None:
                 identity, create_index = row
                 create_indexes[hash(identity)] = create_index
+                if kind == CommandType.CONNECT_CA:
+                    ca_roots.add(hash(identity))
     server_ids = frozenset(server.id for server in meta.configuration.servers or ())
-    return Lineage(meta.index, keys_index, server_ids, create_indexes)
+    return Lineage(meta.index, keys_index, server_ids, create_indexes, frozenset(ca_roots), is_ca_sealed(ca_records))
 
 
 def _identify(kind: int, record: dict[bytes, Any]) -> tuple[tuple[object, ...], int] | None:

@@ -80,3 +80,12 @@ def test_ordinary_writes_and_a_restore_of_the_newest_archive_keep_nothing(direct
         save(restored, directory)
         assert restored.send("GET", "/v1/kv/app/19").status == 200
     assert (kept(directory), len(list_archives(str(directory)))) == ([], 2)
+
+
+def test_encrypting_the_ca_or_ceasing_to_is_no_loss(directory, tmp_path_factory):
+    encrypted = [f"-ca-key-file={tmp_path_factory.mktemp('keys') / 'ca.key'}"]
+    with Agent(connect={"enabled": True}) as agent:
+        assert agent.send("GET", "/v1/agent/connect/ca/leaf/web").status == 200
+        for flags in (encrypted, [], encrypted):
+            assert "may have lost data" not in save(agent, directory, *flags)
+    assert (kept(directory), len(list_archives(str(directory)))) == ([], 2)
