@@ -5,12 +5,13 @@ A snapshot does not name its cluster, so this module looks for facts that one cl
 
 from __future__ import annotations
 
-import tempfile
-from typing import Any
+from collections.abc import Iterator
+from typing import IO, Any
 
 from pyconsul_agent.cli.archives import read_archive, read_chunks
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.wire.snapshot import ArchiveReader
 from pyconsul_agent.wire.snapshot_records import is_ca_sealed, iter_records
 
 _NAME_FIELD_BY_RECORD_TYPE: dict[int, bytes] = {
@@ -63,10 +64,10 @@ def read_lineage(path: str) -> Lineage:
     create_indexes: dict[int, int] = {}
     ca_roots: set[int] = set()
     ca_records: list[tuple[int, Any, int]] = []
-    with open(path, "rb") as file, tempfile.TemporaryFile() as state:
-        meta = read_archive(file, state.write)
-        state.seek(0)
-        for kind, record, end in iter_records(read_chunks(state)):
+    with open(path, "rb") as file:
+        meta = read_archive(file, lambda state: None)  # verify the state before its records are interpreted
+        file.seek(0)
+        for kind, record, end in iter_records(_read_state(file)):
             if not isinstance(record, dict):
                 continue
             if kind in (CommandType.CONNECT_CA, CommandType.CONNECT_CA_PROVIDER):
@@ -80,6 +81,18 @@ def read_lineage(path: str) -> Lineage:
                     ca_roots.add(hash(identity))
     server_ids = frozenset(server.id for server in meta.configuration.servers or ())
     return Lineage(meta.index, keys_index, server_ids, create_indexes, frozenset(ca_roots), is_ca_sealed(ca_records))
+
+
+def _read_state(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield an archive's state without a temporary file, for which a backup job may have no place."""
+    state: list[bytes] = []
+    reader = ArchiveReader(state.append)
+    for chunk in read_chunks(file):
+        reader.feed(chunk)
+        yield from state
+        state.clear()
+    reader.finish()
+    yield from state
 
 
 def _identify(kind: int, record: dict[bytes, Any]) -> tuple[tuple[object, ...], int] | None:

@@ -89,3 +89,11 @@ def test_encrypting_the_ca_or_ceasing_to_is_no_loss(directory, tmp_path_factory)
         for flags in (encrypted, [], encrypted):
             assert "may have lost data" not in save(agent, directory, *flags)
     assert (kept(directory), len(list_archives(str(directory)))) == ([], 2)
+
+
+def test_rotation_needs_no_temporary_directory(directory, monkeypatch):
+    with Agent() as agent:
+        monkeypatch.setattr("tempfile.tempdir", str(directory / "missing"))  # as with a read-only root
+        for _ in range(3):
+            assert "Error" not in save(agent, directory)
+    assert len(list_archives(str(directory))) == 2
