@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.api import command_calls
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.cli.http_api import API, APIError, call
 
 
 def expiring_keys(api: API, prefixes: Sequence[str]) -> set[str]:
@@ -18,7 +18,7 @@ def remaining_times(api: API, prefixes: Sequence[str]) -> dict[str, str]:
 
     The result is empty if the agent or the leader does not support expiry.
     """
-    calls = (command_calls.key_expiries(prefix) for prefix in prefixes)
+    calls = (call(command_calls.key_expiries, prefix) for prefix in prefixes)
     try:
         return {row["Key"]: row["Remaining"] for read in calls for row in api.json(read)}
     except APIError as error:

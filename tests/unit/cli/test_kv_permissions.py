@@ -163,3 +163,9 @@ def test_read_without_acls_gets_no_warning(config):
     with Agent(**config) as agent:
         assert kv(agent, "get", "-recurse") == (0, "", "")
         assert kv(agent, "export") == (0, "[]\n", "")
+
+
+@pytest.mark.parametrize("prefix", [".", "app/.."])
+def test_export_explains_a_prefix_that_no_url_can_name(agent, prefix):
+    code, out, err = kv(agent, "export", prefix, token=ROOT)
+    assert (code, out) == (1, "") and "an agent redirects any name" in err
