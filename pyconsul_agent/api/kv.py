@@ -122,7 +122,8 @@ class KV(Group[M]):
             return entry is None or await self._caller.perform(replace_any_key(key, current_index, None, 0, options))
         if version.value is None:
             raise NotFound(
-                f"the value of version {index} of {key!r} is not kept by any server that responded (see `kv keep`)"
+                f"the value of version {index} of {key!r} is not kept by any server that responded (see `kv keep`), "
+                "or the token lacks key:write"
             )
         return await self._caller.perform(replace_any_key(key, current_index, version.value, version.flags, options))
 

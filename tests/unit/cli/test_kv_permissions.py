@@ -169,3 +169,16 @@ def test_read_without_acls_gets_no_warning(config):
 def test_export_explains_a_prefix_that_no_url_can_name(agent, prefix):
     code, out, err = kv(agent, "export", prefix, token=ROOT)
     assert (code, out) == (1, "") and "an agent redirects any name" in err
+
+
+def test_history_tells_a_reader_that_earlier_values_need_a_permission():
+    with Agent(acl=ACL) as agent:
+        for value in ("first", "second"):
+            assert kv(agent, "put", "app/a", value, token=ROOT)[0] == 0
+        reader = token_for(agent, READS_ALL)
+        for flags in ((), ("-diff",)):
+            out = kv(agent, "history", *flags, "app/a", token=reader)[1]
+            assert "(needs key:write)" in out and "second" in out and "not kept" not in out
+        first = agent.client.kv.history("app/a", token=ROOT)[0]
+        assert first.value == b"first"
+        assert "lacks key:write" in kv(agent, "rollback", "app/a", str(first.index), token=reader)[2]
