@@ -92,7 +92,7 @@ class Backups:
         is_watched = self._interval_s > 0 and self._now() - self._started_at > STARTUP_GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
         return BackupStatus(
-            age_s=age_s,
+            age_s=None if self._newest_path is None else age_s,
             is_overdue=is_overdue,
             failure=self._failure or self.keys.failure or "",
             copy_problem=(self._copier and self._copier.problem) or "",
@@ -131,6 +131,7 @@ class Backups:
                 if failure != self._failure:
                     self._log.error("cannot save a backup, trying again", error=failure)
                 self._failure = failure
+                await self._check_newest_exists()
             else:
                 failures = 0
                 continue

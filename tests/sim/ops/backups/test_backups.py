@@ -255,6 +255,20 @@ def test_deleted_backup_is_replaced_once_per_interval():
     simulate(scenario)
 
 
+def test_backup_that_is_gone_has_no_age():
+    async def scenario(site):
+        node = await site.found()
+        await asyncio.sleep(8)
+        site.files(node).remove_tree(FOLDER)
+        site.files(node).write_atomic(FOLDER, b"not a directory")
+        await asyncio.sleep(60)
+        assert (await node_findings(site, node))["backup-failing"].startswith("The server has no verified backup")
+        gauges = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
+        assert not [gauge for gauge in gauges if gauge["Name"].endswith("backup.age_seconds")]
+
+    simulate(scenario)
+
+
 @pytest.mark.heavy
 def test_detached_server_reports_it_and_saves_one_backup_without_a_leader():
     async def scenario(site):
