@@ -79,3 +79,17 @@ def test_login_records_user_name():
         assert json.loads((await login(site, code))[1])["Description"] == "ops (login by pyconsul ui)"
 
     simulate(scenario)
+
+
+def test_logout_deletes_a_links_token_whatever_its_description_and_no_lookalike():
+    async def scenario(site):
+        await site.serving(await site.found())
+        token = json.loads((await login(site, await new_code(site)))[1])
+        path = f"/v1/acl/token/{token['AccessorID']}"
+        clone = await site.ok(f"PUT {path}/clone", {"Description": token["Description"]})
+        await site.ok(f"PUT {path}", {"Description": "renamed", "Policies": token["Policies"]})
+        for secret, logout_status, later_status in ((clone["SecretID"], 403, 200), (token["SecretID"], 200, 403)):
+            assert (await site.said("POST /v1/acl/logout", token=secret))[0] == logout_status
+            assert (await site.said("GET /v1/acl/tokens", token=secret))[0] == later_status
+
+    simulate(scenario)

@@ -8,6 +8,7 @@ from hashlib import sha256
 from pyconsul_agent.acl.access import ANYONE, needs
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.env.derived_tokens import link_accessor_id
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults, request_token
@@ -85,6 +86,8 @@ class EnrolledUI(ServerHandlers):
         if expires_at is None or expires_at <= self._monotonic():
             raise HTTPError(403, "This login link was already used or has expired. Run `pyconsul ui` to get a new one.")
         token = replace(LOGIN_TOKEN, description=f"{user} (login by pyconsul ui)") if user else LOGIN_TOKEN
+        secret = self._new_uuid()
+        token = replace(token, secret_id=secret, accessor_id=link_accessor_id(secret))  # so that it can log out
         rpc_request = ACLTokenSetRequest(
             datacenter=self._defaults.datacenter, acl_token=token, create=True, token=creator
         )

@@ -4,9 +4,10 @@ from unittest.mock import MagicMock
 
 import pytest
 
+from pyconsul_agent.env.derived_tokens import token_secret
 from pyconsul_agent.errors import LivenessUnknown, NoLeader, RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import vouchers
-from pyconsul_agent.ops.cluster.enrollment.machine.grants import server_proof, token_secret
+from pyconsul_agent.ops.cluster.enrollment.machine.grants import server_proof
 from pyconsul_agent.ops.cluster.enrollment.server.admission import Admission
 from pyconsul_agent.record import replace
 from pyconsul_agent.structs.enrollment import AdmitRequest, Machine, StoredJoinToken, Takeover

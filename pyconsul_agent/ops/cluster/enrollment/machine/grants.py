@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import hmac
 from collections.abc import Callable, Sequence
 
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
 from pyconsul_agent.env import issuing
-from pyconsul_agent.env.base import format_uuid
+from pyconsul_agent.env.derived_tokens import token_secret
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, vouchers
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import BACKDATED_S
 from pyconsul_agent.record import replace
@@ -34,11 +33,6 @@ def initial_trust(datacenter: str, domain: str, founder: str, now: int, token_by
         seeds=(token_bytes(SECRET_BYTES).hex(),),
         servers=(founder,),
     )
-
-
-def token_secret(seed: str, purpose: str) -> str:
-    """Derive the secret of an ACL token from a seed and a purpose."""
-    return format_uuid(hmac.digest(seed.encode("utf-8", "replace"), purpose.encode(), "sha256")[:16])
 
 
 def admin_secret(trust: Trust) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 from collections.abc import Callable
 
+from pyconsul_agent.env.derived_tokens import token_secret
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
@@ -85,8 +86,8 @@ class Issuer(RPCService):
         return replace(
             credentials,
             gossip_key=base64.b64encode(bytes.fromhex(trust.gossip_keys[0])).decode(),
-            agent_token=grants.token_secret(seed, fingerprint),
-            dns_token=grants.token_secret(seed, grants.DNS),
+            agent_token=token_secret(seed, fingerprint),
+            dns_token=token_secret(seed, grants.DNS),
         )
 
     def _refuse_conflict(self, trust: Trust, candidate: Machine) -> None:

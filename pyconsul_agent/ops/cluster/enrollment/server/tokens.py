@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
-from pyconsul_agent.ops.cluster.enrollment.machine.grants import DNS, admin_secret, agent_secret, token_secret
+from pyconsul_agent.env.derived_tokens import enrollment_accessor_id, token_secret
+from pyconsul_agent.ops.cluster.enrollment.machine.grants import DNS, admin_secret, agent_secret
 from pyconsul_agent.record import replace
 from pyconsul_agent.server.endpoints.acl.tokens import management_token
 from pyconsul_agent.server.endpoints.shared import propose
@@ -35,7 +36,7 @@ DNS_POLICY = ACLPolicy(
 
 def is_of_enrollment(token: ACLToken) -> bool:
     """Return whether enrollment created this token, by its accessor ID, which cannot be changed or cloned."""
-    return token.accessor_id == _accessor_id_for(token.secret_id)
+    return token.accessor_id == enrollment_accessor_id(token.secret_id)
 
 
 class EnrollmentTokens:
@@ -74,7 +75,9 @@ class EnrollmentTokens:
             await propose(self._proposer, CommandType.ACL_TOKEN_SET, batch)
 
     def _with_hash(self, token: ACLToken) -> ACLToken:
-        token = replace(token, accessor_id=_accessor_id_for(token.secret_id), create_time=to_go_time(self._wall_ns()))
+        token = replace(
+            token, accessor_id=enrollment_accessor_id(token.secret_id), create_time=to_go_time(self._wall_ns())
+        )
         return replace(token, hash=acl.token_hash(token))
 
 
@@ -96,7 +99,3 @@ def _desired_tokens(trust: Trust, machines: Sequence[Machine]) -> Iterator[ACLTo
                     description=f"Enrollment: agent of {machine.name}",
                     node_identities=(ACLNodeIdentity(node_name=machine.name, datacenter=trust.datacenter),),
                 )
-
-
-def _accessor_id_for(secret: str) -> str:
-    return token_secret(secret, "accessor")
