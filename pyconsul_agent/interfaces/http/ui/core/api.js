@@ -1,17 +1,21 @@
 /** One request to the agent, with the datacenter and the token, and errors sorted by what one can do about them. */
 
 import { cluster } from "./connection.js";
+import { plain, TOKEN_UNKNOWN } from "./messages.js";
 import { fitsAPath, route } from "./route.js";
 import { token } from "./token.js";
 
 /** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "meshless" | "absent" | "refused"} Trouble absent: the servers lack it */
-/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean, isForWrite?: boolean }} Options
+/** @typedef {{ method?: string, body?: unknown, signal?: AbortSignal, isRead?: boolean, isForWrite?: boolean,
+ *   secret?: string }} Options `secret`: a token to use instead of the login's;
  *   `isRead`: it changes nothing, whatever its method; `isForWrite`: a write depends on this read, so it is never stale */
 /** @typedef {{ data: any, index: number, rights: string, size: number, isFiltered: boolean }} Answer
  *   rights: a hash of the token's, which the index does not cover; filtered: ACLs left rows out */
 
 /** Where everything is forbidden that no rule allows, lists simply leave out what one may not see. */
 export const access = { isClosed: false };
+
+export const OWN_TOKEN = "/v1/acl/token/self";
 
 export class Refusal extends Error {
   /** @param {Trouble} trouble @param {string} text @param {number} [index] */
@@ -20,6 +24,18 @@ export class Refusal extends Error {
     this.trouble = trouble;
     this.index = index;
   }
+
+  /** Whether the servers do not know the request's token. */
+  get isOfUnknownToken() {
+    return this.message === TOKEN_UNKNOWN;
+  }
+}
+
+let reportUnknownToken = () => {};
+
+/** @param {() => void} listener is called when a request fails because the servers do not know its token */
+export function onUnknownToken(listener) {
+  reportUnknownToken = listener;
 }
 
 /**
@@ -82,7 +98,24 @@ async function exchange(path, options) {
     return { data, index, rights, size: text.length, isFiltered };
   }
   if (answer.status === 410 && isJson) throw new Refusal("absent", parsed(text).Reason);
+  if (answer.status === 403 && text.includes("ACL not found")) await refuseAsNotFound(path, options, text);
   throw new Refusal(troubleOf(answer.status, text), plain(text) || unexplained(answer.status, path), index);
+}
+
+/**
+ * The API has the same words for an unknown caller as for a token or policy that is gone. Throws what they mean here.
+ * @param {string} path @param {Options} options @param {string} text
+ */
+async function refuseAsNotFound(path, { signal, secret = token() }, text) {
+  const isOwnToken = path.startsWith(OWN_TOKEN);
+  if (/^\/v1\/acl\/[\w-]+\//.test(path) && !isOwnToken) {
+    // Whoever may read the object may also read this list, which fails only for an unknown caller.
+    await exchange("/v1/acl/policies", { signal, secret });
+    throw new Refusal("missing", plain(text));
+  }
+  if (!secret) return;
+  if (!isOwnToken && secret === token()) reportUnknownToken();
+  throw new Refusal("denied", TOKEN_UNKNOWN);
 }
 
 /**
@@ -121,15 +154,16 @@ export async function remove(path) {
 }
 
 /** @param {string} path @param {Options} options */
-async function send(path, { method = "GET", body, signal, isForWrite }) {
+async function send(path, { method = "GET", body, signal, isForWrite, secret = token() }) {
   const address = new URL(path, location.origin);
   const { dc } = route();
   if (dc && !address.searchParams.has("dc")) address.searchParams.set("dc", dc);
   if (!cluster.isLed && method === "GET" && !isForWrite) address.searchParams.set("stale", "");
   /** @type {Record<string, string>} */
-  const headers = token() ? { "X-Consul-Token": token() } : {};
-  // Shows that this is no other site's request, also behind a proxy that rewrites Host.
-  if (method !== "GET") headers["X-Requested-With"] = "pyconsul";
+  const headers = secret ? { "X-Consul-Token": secret } : {};
+  // Shows that this is no other site's request, also behind a proxy that rewrites Host. The agent also keeps the
+  // secrets of enrollment's tokens out of its responses to such a request.
+  headers["X-Requested-With"] = "pyconsul";
   const content =
     body === undefined || body instanceof Uint8Array || typeof body === "string" ? body : JSON.stringify(body);
   try {
@@ -157,12 +191,4 @@ function troubleOf(status, text) {
   if (status === 501 || text.includes("rpc: can't find")) return "absent";
   if (status === 502 || status === 504) return "lost";
   return text.includes("No cluster leader") ? "leaderless" : "refused";
-}
-
-/** Go's lists of errors, as a sentence. @param {string} text */
-function plain(text) {
-  return text
-    .replace(/^(rpc error making call: |Bad request: |raft apply failed: |apply failed: )+/, "")
-    .replace(/^\d+ errors? occurred:\s*\* /, "")
-    .trim();
 }

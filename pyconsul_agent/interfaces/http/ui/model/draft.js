@@ -120,6 +120,11 @@ export class Draft {
     return this.#stored && this.#content(this.#stored);
   }
 
+  /** Whether the object was deleted during the edit. */
+  get isGone() {
+    return this.hasConflict && !this.theirs;
+  }
+
   get hasConflict() {
     // During a save, the query may report this draft's own write.
     return this.isEdited && !this.#isSaving && this.#stored !== undefined && !isEqual(this.base, this.theirs);

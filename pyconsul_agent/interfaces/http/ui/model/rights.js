@@ -3,6 +3,7 @@
 import { access, ask, Refusal } from "../core/api.js";
 import { live } from "../core/live.js";
 import { route } from "../core/route.js";
+import { hasLoginEnded } from "../core/token.js";
 import { SUMMARY } from "./fleet.js";
 
 /** @typedef {{ Resource: string, Segment: string, Access: string }} Question */
@@ -39,6 +40,7 @@ export function forgetRights() {
  */
 export function may(Resource, Segment = "", Access = "write") {
   if (areOff) return true;
+  if (hasLoginEnded()) return false;
   const id = JSON.stringify([route().dc, Resource, Segment, Access]);
   const known = decisions.get(id) ?? { isAllowed: false, at: 0 };
   if (Date.now() - known.at > FRESH_MS) {
@@ -59,13 +61,14 @@ export function mayHideItems() {
 }
 
 /** Like `may`, for a dialog, which is not drawn again. @param {string} Resource @param {string} Segment */
-export async function mayNow(Resource, Segment) {
-  const [isAllowed] = await decide([{ Resource, Segment, Access: "write" }]);
+export async function mayNow(Resource, Segment, Access = "write") {
+  const [isAllowed] = await decide([{ Resource, Segment, Access }]);
   return isAllowed;
 }
 
 /** Whether there is a name that it may write: for what is yet to be named. @param {...string} resources */
 export function mayAny(...resources) {
+  if (hasLoginEnded()) return false;
   const { data, isLoading } = live(SUMMARY);
   return data ? resources.some((resource) => data.Writes.includes(resource)) : !isLoading;
 }

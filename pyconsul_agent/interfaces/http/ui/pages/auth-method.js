@@ -194,7 +194,13 @@ function ruleForm(id, draft, close) {
     close();
   };
   const leave = async () => {
-    if (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule was deleted")) {
+    const { BindType, BindName } = draft.shown;
+    const isSure = await confirmed({
+      title: `Delete the binding rule for the ${BindType} ${BindName}?`,
+      text: h("p", null, "New logins no longer get these permissions. Existing tokens keep them."),
+      action: "Delete it",
+    });
+    if (isSure && (await attempt(() => remove(url`/v1/acl/binding-rule/${id}`), "The binding rule was deleted"))) {
       refresh(RULES);
       discard();
     }

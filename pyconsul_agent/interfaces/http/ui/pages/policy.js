@@ -9,18 +9,21 @@ import { whenEditable } from "../parts/states.js";
 
 /**
  * @typedef {import("../model/types.js").Policy} Policy
- * @typedef {import("../model/types.js").Token} Token
  */
 
 /** How the IDs of built-in policies begin. */
 const BUILT_IN = "00000000-0000-0000-0000-0000000000";
-const START = 'service_prefix "" {\n  policy = "read"\n}\nnode_prefix "" {\n  policy = "read"\n}\n';
+const EXAMPLE = 'For example:\n\nservice "web" {\n  policy = "read"\n}';
 
 /** @type {import("../core/page.js").PageMaker} */
 export function policyPage(page) {
-  const { id, source, draft } = accessEditor(page, "policy", { Name: "", Description: "", Rules: START }, "?warnings");
+  const { id, source, draft } = accessEditor(page, "policy", { Name: "", Description: "", Rules: "" }, "?warnings");
   page.title = id ? "Policy" : "New policy";
-  const tokens = id ? page.watch(`/v1/acl/tokens?policy=${encodeURIComponent(id)}`, { every: 10_000 }) : null;
+  const [tokens, roles] = id
+    ? ["tokens", "roles"].map((kind) =>
+        page.watch(`/v1/acl/${kind}?policy=${encodeURIComponent(id)}`, { every: 10_000 }),
+      )
+    : [];
 
   const form = () => {
     /** @type {Partial<Policy>} */
@@ -47,6 +50,7 @@ export function policyPage(page) {
           h("textarea", {
             value: thing.Rules ?? "",
             rows: 14,
+            placeholder: EXAMPLE,
             spellcheck: "false",
             readonly: isFixed,
             oninput: (/** @type {any} */ event) =>
@@ -78,30 +82,31 @@ export function policyPage(page) {
             h(
               "aside",
               null,
-              h(
-                "section",
-                null,
-                h("h2", null, "Tokens using it"),
-                tokens?.data?.length
-                  ? h(
-                      "ul",
-                      { class: "lines" },
-                      tokens.data.map((/** @type {Token} */ token) =>
-                        h(
-                          "li",
-                          { key: token.AccessorID },
-                          h(
-                            "a",
-                            { href: to("acls", "tokens", token.AccessorID) },
-                            token.Description || token.AccessorID.slice(0, 8),
-                          ),
-                        ),
-                      ),
-                    )
-                  : h("p", { class: "soft" }, "None directly."),
-              ),
+              usersView("tokens", "Tokens using it", tokens),
+              usersView("roles", "Roles using it", roles),
             ),
           ),
         ])
       : [pageHead({ up, title: "New policy" }), form()];
+}
+
+/** @param {"tokens" | "roles"} kind @param {string} title @param {import("../core/live.js").Live} source */
+function usersView(kind, title, { data, error }) {
+  /** @type {{ id: string, name: string }[]} */
+  const users = (data ?? []).map((/** @type {any} */ { AccessorID, ID, Name, Description }) =>
+    kind === "roles" ? { id: ID, name: Name } : { id: AccessorID, name: Description || AccessorID.slice(0, 8) },
+  );
+  const none = kind === "roles" ? "None." : "None directly.";
+  return h(
+    "section",
+    { "aria-labelledby": kind },
+    h("h2", { id: kind }, title),
+    users.length
+      ? h(
+          "ul",
+          { class: "lines" },
+          users.map(({ id, name }) => h("li", { key: id }, h("a", { href: to("acls", kind, id) }, name))),
+        )
+      : h("p", { class: "soft" }, error ? `Not known. ${error.message}` : data && none),
+  );
 }

@@ -2,7 +2,7 @@
 
 import { to, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
-import { grants, links } from "../model/access.js";
+import { grants, isOfEnrollment, links, newID } from "../model/access.js";
 import { serviceNames } from "../model/catalog.js";
 import { IDENTITY_FIELDS } from "../model/forms.js";
 import { accessEditor, accessForm, textField } from "../parts/access-form.js";
@@ -22,7 +22,8 @@ const ANONYMOUS = "00000000-0000-0000-0000-000000000002";
 
 /** @type {import("../core/page.js").PageMaker} */
 export function tokenPage(page) {
-  const { id, source, draft } = accessEditor(page, "token", { Description: "", Policies: [], Roles: [], Local: false });
+  const start = { AccessorID: newID(), Description: "", Policies: [], Roles: [], Local: false };
+  const { id, source, draft } = accessEditor(page, "token", start);
   page.title = id ? "Token" : "New token";
   const names = serviceNames(page);
   /** @type {{ policies: Link[], roles: Link[] }} */
@@ -40,7 +41,7 @@ export function tokenPage(page) {
       id,
       name: thing.Description || id.slice(0, 8),
       draft,
-      isFixed: id === ANONYMOUS,
+      isFixed: id === ANONYMOUS || isOfEnrollment(draft.shown),
       fields: [
         textField("Description", thing.Description ?? "", (Description) => draft.set({ Description }), {
           autofocus: !id,
@@ -94,7 +95,10 @@ export function tokenPage(page) {
               { class: "facts secrets", key: "facts" },
               h("dt", null, "Accessor ID"),
               h("dd", null, copyable(token.AccessorID, "the accessor ID")),
-              token.SecretID !== HIDDEN && [h("dt", null, "Secret"), h("dd", null, secret(token.SecretID))],
+              token.SecretID !== HIDDEN && [
+                h("dt", null, "Secret"),
+                h("dd", null, isOfEnrollment(token) ? enrollmentNote() : secret(token.SecretID)),
+              ],
               h("dt", null, "Valid"),
               h(
                 "dd",
@@ -112,4 +116,12 @@ export function tokenPage(page) {
 /** Covered until somebody wants it: shoulders and screen shares have eyes. @param {string} text */
 function secret(text) {
   return h("details", { class: "secret" }, h("summary", null, "Show"), copyable(text, "the secret"));
+}
+
+function enrollmentNote() {
+  return [
+    "Not sent to the browser. Enrollment maintains this token, and would create it again if it were deleted. On ",
+    h("a", { href: to("machines") }, "Machines"),
+    ", use Rotate to replace admin.token, or Remove to end a machine's token.",
+  ];
 }

@@ -1,6 +1,6 @@
 /** The frame that tokens, policies and roles are edited in. */
 
-import { url } from "../core/api.js";
+import { Refusal, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
@@ -9,7 +9,7 @@ import { pageDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
 import { draftForm, draftStatus, formEvents } from "./draft.js";
-import { attempt } from "./notice.js";
+import { attempt, notice } from "./notice.js";
 
 /** @typedef {import("../model/draft.js").Draft} Draft */
 
@@ -30,7 +30,7 @@ export function accessEditor(page, kind, start, query = "") {
   const editor = {
     noun: kind,
     async send(value) {
-      const stored = await store(kind, id, value);
+      const stored = await (kind === "token" && !id ? createToken(value) : store(kind, id, value));
       refresh(`/v1/acl/${PLURAL[kind]}`);
       if (!id) go(to("acls", PLURAL[kind], stored.AccessorID ?? stored.ID));
     },
@@ -41,8 +41,25 @@ export function accessEditor(page, kind, start, query = "") {
 }
 
 /**
+ * Creates a token once. If a response is lost, the token may exist although the request failed. The page has chosen its
+ * accessor ID, so the servers refuse a second attempt, and the first one's token is found.
+ * @param {import("../model/types.js").Token} token
+ */
+async function createToken(token) {
+  try {
+    return await store("token", "", token);
+  } catch (error) {
+    if (!(error instanceof Refusal) || error.trouble !== "refused") throw error;
+    const existing = await read("token", token.AccessorID, token.Local);
+    if (!existing) throw error;
+    notice("An earlier attempt had already created this token. It lacks any changes that you made since.");
+    return existing;
+  }
+}
+
+/**
  * @param {{ kind: Kind, id: string, name: string, draft: Draft, fields: import("../core/view.js").Child,
- *   isFixed?: boolean }} options `isFixed`: built in, so it cannot be deleted
+ *   isFixed?: boolean }} options `isFixed`: it cannot be deleted
  */
 export function accessForm({ kind, id, name, draft, fields, isFixed }) {
   const leave = async () => {
@@ -72,7 +89,7 @@ export function accessForm({ kind, id, name, draft, fields, isFixed }) {
       h(
         "div",
         { class: "actions", key: "actions" },
-        h("button", { type: "submit", class: "primary" }, id ? "Save" : `Create the ${kind}`),
+        h("button", { type: "submit", class: "primary", disabled: draft.isGone }, id ? "Save" : `Create the ${kind}`),
         id && !isFixed && h("button", { type: "button", class: "danger", onclick: () => void leave() }, "Delete"),
       ),
   );
