@@ -163,6 +163,10 @@ class MaintenanceStarts(GoStruct):
     starts: Mapping[str, int] | None = wire("Starts", default=None)
 
 
+ROLE_META = "pyconsul-role"
+"""The service metadata that names the role for which an instance competes."""
+
+
 class Standby(GoStruct):
     """An instance whose own failing checks are no problem, because they only say that another one has its role."""
 

@@ -13,6 +13,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
 from pyconsul_agent.structs.catalog import NodeService, Upstream
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
+from pyconsul_agent.structs.notifications import ROLE_META, SERVICE, ProblemList
 from pyconsul_agent.structs.slices import Steps, map_in_slices
 from pyconsul_agent.wire.go.gojson import Ordered
 
@@ -92,11 +93,17 @@ class _SummaryBuilder:
         )
         if checks or sidecar_checks:
             service_checks = [check_json(check) for check in (*checks, *sidecar_checks) if check.service_id]
-            self.failing.append(Ordered(Service=name, Node=node, ID=service.id, Checks=service_checks))
+            row = Ordered(Service=name, Node=node, ID=service.id, Checks=service_checks)
+            if role := (service.meta or {}).get(ROLE_META):
+                row["Role"] = role
+            self.failing.append(row)
 
 
 def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
-    """Return `Services`, sorted by name, and the `Failing` instances without their node checks."""
+    """Return `Services`, sorted by name, and the `Failing` instances without their node checks.
+
+    `WithRoles` has the lowercase names of the services that have a failing instance with a role.
+    """
     builder = _SummaryBuilder()
     yield from map_in_slices(rows, builder.gather)
     yield from map_in_slices(builder.proxies, builder.attach)
@@ -104,7 +111,19 @@ def service_health(rows: Sequence[CheckServiceNode]) -> Steps[Ordered]:
     services = yield from map_in_slices(
         sorted(builder.services), lambda name: _summary_row(name, builder.services[name])
     )
-    return Ordered(Services=services, Failing=builder.failing)
+    with_roles = sorted({row["Service"].lower() for row in builder.failing if "Role" in row})
+    return Ordered(Services=services, Failing=builder.failing, WithRoles=with_roles)
+
+
+def roles_json(verdicts: ProblemList, services: Sequence[str]) -> Ordered:
+    """Return the standbys, and the problems of these services that no failing check shows, such as a vacant role."""
+    names = set(services)
+    problems = [
+        problem
+        for problem in (*verdicts.problems, *verdicts.maintenance)
+        if problem.kind == SERVICE and problem.name.lower() in names and not problem.has_checks
+    ]
+    return Ordered(Standbys=list(verdicts.standbys), RoleProblems=problems)
 
 
 def _upstream_type(upstream: Upstream) -> str:

@@ -21,10 +21,8 @@ from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.notifications import Standby
+from pyconsul_agent.structs.notifications import ROLE_META, Standby
 from pyconsul_agent.structs.slices import Steps, each_in_slices
-
-ROLE_META = "pyconsul-role"
 
 
 class Process(Record):

@@ -187,6 +187,23 @@ def test_drained_primary_that_was_switched_off_does_not_hide_the_loss_of_its_suc
     with_database(scenario)
 
 
+def test_health_summary_has_the_roles_that_a_reader_of_services_and_nodes_may_see():
+    async def scenario(db, office):
+        rules = 'node "b" { policy = "read" } service "db" { policy = "read" }'
+        policy = await office.ok(office.n1, "PUT /v1/acl/policy", {"Name": "b", "Rules": rules})
+        secret = (await office.ok(office.n1, "PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+        api = API(office.site.env.net, office.n1)
+        summary = await api.ok("GET /v1/internal/ui/health-summary", token=secret)
+        assert summary["Standbys"] == [{"Node": "b", "ServiceID": "primary", "ServiceName": "db"}]
+        assert summary["RoleProblems"] == []
+        await db.become("a", None)
+        summary = await api.ok("GET /v1/internal/ui/health-summary", token=secret)
+        assert summary["Standbys"] == []
+        assert [(row["Summary"], row["Details"]) for row in summary["RoleProblems"]] == [(NO_PRIMARY, [])]
+
+    with_database(scenario)
+
+
 def test_token_sees_only_the_standbys_and_nodes_that_it_may_read():
     async def scenario(db, office):
         rules = 'agent_prefix "" { policy = "read" } node "b" { policy = "read" } service "db" { policy = "read" }'

@@ -36,6 +36,7 @@ export function nodeHealth(nodes, fleet) {
   const services = new Map(nodes.map((node) => [node.Node, new Map()]));
   for (const service of fleet.services) {
     for (const node of service.nodes) services.get(node)?.set(service.name, "passing");
+    for (const node of service.standbyNodes) services.get(node)?.set(service.name, "standby");
     for (const { node, health } of service.failing.toReversed()) services.get(node)?.set(service.name, health);
   }
   return nodes.map((node) => {

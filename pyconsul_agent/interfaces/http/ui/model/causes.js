@@ -30,7 +30,7 @@ const SIDECAR = /-sidecar-proxy$/;
 export function causes(fleet, unreachable, journal) {
   const gone = goneOf(fleet, unreachable, journal);
   const denied = deniedOf(unreachable);
-  const failing = [...failingServices(fleet, gone, denied), ...failingNodes(fleet)];
+  const failing = [...failingServices(fleet, gone, denied, journal), ...failingNodes(fleet)];
   const listed = new Set(failing.map((cause) => cause.key));
   const flapping = flappingOf(fleet, journal).filter((cause) => !listed.has(cause.key));
   const urgent = gone.filter((cause) => cause.callers.length);
@@ -55,12 +55,16 @@ function inOrder(all) {
   return ordered;
 }
 
-/** @param {Fleet} fleet @param {Gone[]} gone @param {Denied[]} denied @returns {FailingService[]} */
-function failingServices(fleet, gone, denied) {
+/** @param {Fleet} fleet @param {Gone[]} gone @param {Denied[]} denied @param {Journal} journal @returns {FailingService[]} */
+function failingServices(fleet, gone, denied, journal) {
   return fleet.listed
     .filter(({ name, sidecarOf }) => !sidecarOf && fleet.byName.has(name))
-    .filter(({ isTroubled, failing }) => isTroubled || failing.some((instance) => instance.own.length))
+    .filter(
+      ({ isTroubled, drainedRole, failing }) =>
+        isTroubled || drainedRole || failing.some((instance) => instance.own.length),
+    )
     .sort(byHealth)
+    .map((service) => ({ ...service, failing: journal.inOrder(service) }))
     .map((service) => ({
       kind: "service",
       key: `service ${service.name}`,

@@ -6,46 +6,77 @@
 import { route } from "../core/route.js";
 import { byHealth, byUrgency } from "./catalog.js";
 import { instanceHealth, isMaintenance, needsAttention, tally, WORST_FIRST, worst, worstOf } from "./health.js";
-import { healthOfProblem, knownVerdicts, servicesBeyondChecks, startingServices } from "./problems.js";
+import {
+  healthOfProblem,
+  knownProblems,
+  servicesBeyondChecks,
+  startingServices,
+  withRoleProblems,
+} from "./problems.js";
 
 /**
  * @typedef {import("./types.js").Check} Check
  * @typedef {import("./types.js").HealthSummary} HealthSummary
  * @typedef {import("./types.js").Problem} Problem
  * @typedef {import("./health.js").Health} Health
- * @typedef {{ node: string, id: string, health: Health, own: Check[], checks: Check[] }} Failing an instance;
+ * @typedef {{ node: string, id: string, health: Health, own: Check[], checks: Check[], role?: string }} Failing an instance;
  *   `own` are its failing checks and its sidecar's, `checks` also those of its node, the worst first
  * @typedef {{ name: string, kind: string, sidecarOf: string, tags: string[], nodes: string[], health: Health,
  *   tally: import("./health.js").Tally, failing: Failing[], upstreams: import("./types.js").Upstream[],
- *   isTroubled: boolean, problem?: Problem, text: string }} ServiceHealth troubled: it fails by a check of its own, has
+ *   isTroubled: boolean, problem?: Problem, drainedRole?: Problem, standbyNodes: string[],
+ *   text: string }} ServiceHealth troubled: it fails by a check of its own, has
  *   no usable instance, or has a `problem` that no check shows
  */
 
 export const SUMMARY = "/v1/internal/ui/health-summary";
 
+/** Finds a service as DNS and the catalog do, whatever the case of its name. @template T @extends {Map<string, T>} */
+class ByName extends Map {
+  /** @param {string} name */
+  get(name) {
+    return super.get(name.toLowerCase());
+  }
+
+  /** @param {string} name */
+  has(name) {
+    return super.has(name.toLowerCase());
+  }
+
+  /** @param {string} name @param {T} value */
+  set(name, value) {
+    return super.set(name.toLowerCase(), value);
+  }
+}
+
 export class Fleet {
-  /** @param {HealthSummary} summary @param {Problem[]} problems @param {import("./types.js").Standby[]} [standbys] */
-  constructor(summary, problems, standbys = []) {
-    const { Services, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault } = summary;
-    this.problems = problems;
-    this.standbys = new Set(standbys.map(({ Node, ServiceID }) => `${Node}\n${ServiceID}`));
-    this.starting = startingServices(problems, summary);
+  /** @param {HealthSummary} summary @param {Problem[]} polled */
+  constructor(summary, polled) {
+    const { Services, NodeChecks, SeesAllServices, SeesAllNodes, AllowsByDefault, Standbys = [] } = summary;
+    this.polled = polled;
+    this.problems = withRoleProblems(polled, summary);
+    this.standbys = new Set(Standbys.map(({ Node, ServiceID }) => `${Node}\n${ServiceID}`));
+    this.starting = startingServices(polled, summary);
     const Failing = summary.Failing.map((row) => ({ ...row, Checks: this.marked(row.Checks) }));
+    /** The checks that fail only because their instances are standbys. */
+    this.standbyChecks = Failing.flatMap((row) => row.Checks).filter((check) => check.isStandby);
     this.allowsByDefault = AllowsByDefault;
     this.seesAllServices = SeesAllServices;
     this.seesAllNodes = SeesAllNodes;
     this.seesAll = SeesAllServices && SeesAllNodes;
     /** The failing checks of each node that has any. */
     this.nodeChecks = Map.groupBy([...NodeChecks].sort(byUrgency), (check) => check.Node);
-    const failing = Map.groupBy(Failing, (row) => row.Service);
-    this.all = Services.map((row) => serviceOf(row, failing.get(row.Name) ?? [], this.nodeChecks));
+    const failing = Map.groupBy(Failing, (row) => row.Service.toLowerCase());
+    this.all = [...Map.groupBy(Services, (row) => row.Name.toLowerCase())].map(([name, rows]) =>
+      serviceOf(rows.reduce(joined), failing.get(name) ?? [], this.nodeChecks),
+    );
     /** The failing instances by node and ID. */
     this.failingAt = new Map(Failing.map((row) => [`${row.Node}\n${row.ID}`, row]));
-    this.byName = new Map(this.all.map((service) => [service.name, service]));
+    /** @type {Map<string, ServiceHealth>} */
+    this.byName = new ByName(this.all.map((service) => [service.name, service]));
     /** Without sidecars, which count for their services. */
     this.services = this.all.filter((service) => !service.sidecarOf);
     /** The registered and the missing services, with the problems that no check shows. */
-    this.listed = withProblems(this.all, problems);
+    this.listed = withProblems(this.all, this.problems);
     this.troubled = this.listed.filter(countsAsTroubled).sort(byHealth);
     this.troubledNodes = [...this.nodeChecks.values()].filter((checks) =>
       needsAttention(instanceHealth(checks)),
@@ -133,9 +164,9 @@ const UNKNOWN = new Fleet(
  */
 export function fleetOf({ data }) {
   if (!data) return UNKNOWN;
-  const { Problems: problems, Standbys } = knownVerdicts();
+  const problems = knownProblems();
   const last = made.get(data);
-  const fleet = last?.problems === problems ? last : new Fleet(data, problems, Standbys);
+  const fleet = last?.polled === problems ? last : new Fleet(data, problems);
   made.set(data, fleet);
   return fleet;
 }
@@ -145,13 +176,32 @@ export function fleetOf({ data }) {
  * @param {ServiceHealth[]} services @param {Problem[]} problems
  */
 function withProblems(services, problems) {
-  const byName = new Map(services.map((service) => [service.name, service]));
+  /** @type {Map<string, ServiceHealth>} */
+  const byName = new ByName(services.map((service) => [service.name, service]));
   for (const [name, problem] of servicesBeyondChecks(problems)) {
     const service = byName.get(name) ?? emptyService(name);
     const health = worst([service.health, healthOfProblem(problem)]);
-    byName.set(name, { ...service, health, problem, isTroubled: true });
+    const verdict =
+      problem.Severity === "maintenance" ? { drainedRole: problem } : { health, problem, isTroubled: true };
+    byName.set(name, { ...service, ...verdict });
   }
   return [...byName.values()];
+}
+
+/**
+ * Joins two spellings of one service.
+ * @param {import("./types.js").ServiceRow} one @param {import("./types.js").ServiceRow} other
+ * @returns {import("./types.js").ServiceRow}
+ */
+function joined(one, other) {
+  return {
+    ...one,
+    ...other,
+    Instances: one.Instances + other.Instances,
+    Nodes: [...new Set([...one.Nodes, ...other.Nodes])],
+    Tags: [...new Set([...(one.Tags ?? []), ...(other.Tags ?? [])])],
+    Upstreams: [...(one.Upstreams ?? []), ...(other.Upstreams ?? [])],
+  };
 }
 
 /** A service that has no instances. @param {string} name */
@@ -167,17 +217,16 @@ function emptyService(name) {
  */
 function serviceOf({ Name, Kind = "", SidecarOf = "", Tags = [], Upstreams = [], Nodes, Instances }, rows, nodeChecks) {
   const failing = rows
-    .map(({ Node, ID, Checks }) => {
+    .map(({ Node, ID, Checks, Role }) => {
       const own = Checks.filter((check) => !check.isStandby);
       const checks = [...own, ...(nodeChecks.get(Node) ?? [])].sort(byUrgency);
-      return { node: Node, id: ID, own, checks, health: instanceHealth(checks) };
+      return { node: Node, id: ID, own, checks, health: instanceHealth(checks), role: Role };
     })
     .filter((instance) => instance.checks.length)
     .sort((one, other) => WORST_FIRST.indexOf(one.health) - WORST_FIRST.indexOf(other.health));
   const counted = tally(failing.map((instance) => instance.health));
-  counted.standby = rows.filter(
-    ({ Node, Checks }) => !nodeChecks.has(Node) && instanceHealth(Checks) === "standby",
-  ).length;
+  const standbys = rows.filter(({ Node, Checks }) => !nodeChecks.has(Node) && instanceHealth(Checks) === "standby");
+  counted.standby = standbys.length;
   counted.passing += Instances - failing.length - counted.standby;
   const isDown = counted.critical > 0 && counted.passing + counted.warning === 0;
   return {
@@ -189,6 +238,7 @@ function serviceOf({ Name, Kind = "", SidecarOf = "", Tags = [], Upstreams = [],
     tally: counted,
     health: worstOf(counted),
     failing,
+    standbyNodes: standbys.map((row) => row.Node),
     isTroubled: isDown || failing.some((instance) => needsAttention(instance.health) && instance.own.length > 0),
     upstreams: Upstreams,
     text: [Name, ...Tags, ...Nodes].join(" ").toLowerCase(),

@@ -1,12 +1,12 @@
 /** What the servers' journal of changes tells: since when a check is as it is, and what happened before. */
 
-import { healthOf } from "./health.js";
+import { healthOf, WORST_FIRST } from "./health.js";
 import { sentence } from "./words.js";
 
 /**
  * @typedef {import("./types.js").Change} Change
  * @typedef {import("./types.js").Check} Check
- * @typedef {Change & { at: number }} Row `at` in milliseconds
+ * @typedef {Change & { at: number, isStandby?: boolean }} Row `at` in milliseconds
  * @typedef {{ at: number, isExact: boolean, isFlapping: boolean }} Since not exact: at that time it was so already
  */
 
@@ -164,9 +164,28 @@ export class Journal {
   }
 
   /** Since when a service has been as bad as it is. @param {import("./fleet.js").ServiceHealth} service */
-  sinceOf({ failing, health }) {
-    const checks = failing.flatMap((instance) => instance.checks);
-    return this.sinceFirst(checks.filter((check) => healthOf(check) === health));
+  sinceOf(service) {
+    const failing = this.inOrder(service);
+    const checks = (failing[0]?.role ? failing.slice(0, 1) : failing).flatMap((instance) => instance.checks);
+    return this.sinceFirst(checks.filter((check) => healthOf(check) === service.health));
+  }
+
+  /**
+   * A service's failing instances, the worst first. A role without a holder makes its standbys critical too, so the
+   * last holder comes first: the instance whose own checks still pass, or failed last.
+   * @param {import("./fleet.js").ServiceHealth} service
+   */
+  inOrder({ failing }) {
+    if (!failing.some((instance) => instance.role)) return failing;
+    const ranked = failing.map((instance) => ({
+      instance,
+      // A change that the journal has not reported yet is the newest.
+      at: instance.role ? (this.sinceFirst(instance.own)?.at ?? Infinity) : 0,
+      index: Math.min(...instance.own.map((check) => check.ModifyIndex)),
+      rank: WORST_FIRST.indexOf(instance.health),
+    }));
+    ranked.sort((one, other) => one.rank - other.rank || other.at - one.at || other.index - one.index);
+    return ranked.map(({ instance }) => instance);
   }
 
   /** An answer with the changes of a node's checks; its `from` says how far back. @param {string} node */
@@ -214,6 +233,7 @@ export function watchChanges(page, path, moves) {
 /** Why a question to the journal has no answer, as a sentence. @param {import("../core/live.js").Live} source */
 export function whyUnknown({ data, error }) {
   if (data || !error) return "";
+  if (error.isOfUnknownToken) return error.message;
   if (error.trouble === "denied") return "Your token may not read the journal of changes.";
   return sentence(error.trouble === "absent" ? error.message : `The journal is not responding: ${error.message}`);
 }
@@ -247,6 +267,19 @@ export function isFlapping(changes) {
 }
 
 /** What a row made of its check; empty if it removed it. @param {Row} row @returns {import("./health.js").Health | ""} */
-export function healthAfter(row) {
-  return row.Op === "delete" ? "" : healthOf({ CheckID: row.CheckID ?? "", Status: row.Status ?? "passing" });
+export function healthAfter({ Op, CheckID = "", Status = "passing", isStandby }) {
+  return Op === "delete" ? "" : healthOf({ CheckID, Status, isStandby });
+}
+
+/**
+ * Marks the change with which each standby's check began to fail. Who held a role earlier is not known.
+ * @param {Row[]} rows oldest first @param {Check[]} checks as they are now
+ */
+export function withStandbys(rows, checks) {
+  const statuses = new Map(checks.filter((check) => check.isStandby).map((check) => [idOf(check), check.Status]));
+  if (!statuses.size) return rows;
+  const latest = new Map(rows.map((row) => [idOf(row), row]));
+  const isOfStandby = (/** @type {Row} */ row) =>
+    row.Kind === "check" && latest.get(idOf(row)) === row && statuses.get(idOf(row)) === row.Status;
+  return rows.map((row) => (isOfStandby(row) ? { ...row, isStandby: true } : row));
 }

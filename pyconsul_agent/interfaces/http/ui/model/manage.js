@@ -16,6 +16,8 @@ import { isHome } from "./self.js";
  * @typedef {"own" | "elsewhere" | "far" | "external"} Owner "far": an agent in another datacenter
  */
 
+const ROLE_META = "pyconsul-role";
+
 /**
  * @param {string} node
  * @param {Check[]} checks
@@ -46,26 +48,28 @@ function tellCatalog(action, body) {
 }
 
 /**
- * The services whose last healthy instance a drain would take, or undefined if they cannot be read.
+ * The services and roles whose last healthy instance a drain would take, or undefined if they cannot be read.
  * @param {{ node: string, service?: string }} what
  * @returns {Promise<string[] | undefined>}
  */
 export async function lastInstancesOf({ node, service }) {
   const isDrained = (/** @type {Instance} */ { Node, Service }) =>
     Node.Node === node && (!service || Service.ID === service);
-  const isStranded = async (/** @type {string} */ name) => {
+  const strandedOf = async (/** @type {string} */ name) => {
     /** @type {Instance[]} */
     const instances = (await ask(url`/v1/health/service/${name}`)).data;
     const healthy = instances.filter(({ Checks }) => Checks.every((check) => check.Status !== "critical"));
-    return healthy.length > 0 && healthy.every(isDrained);
+    if (healthy.length > 0 && healthy.every(isDrained)) return [name];
+    const byRole = Map.groupBy(healthy, ({ Service }) => Service.Meta?.[ROLE_META] ?? "");
+    const lost = [...byRole].filter(([role, holders]) => role && holders.every(isDrained));
+    return lost.map(([role]) => `${name} with the role ${role}`);
   };
   try {
     /** @type {import("./types.js").Service[]} */
     const local = (await ask(url`/v1/catalog/node-services/${node}`)).data?.Services ?? [];
     const drained = local.filter(({ ID, Kind }) => (service ? ID === service : Kind !== "connect-proxy"));
     const names = [...new Set(drained.map(({ Service }) => Service))];
-    const stranded = await Promise.all(names.map(isStranded));
-    return names.filter((_, place) => stranded[place]);
+    return (await Promise.all(names.map(strandedOf))).flat();
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     return undefined;

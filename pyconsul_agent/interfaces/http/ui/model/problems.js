@@ -5,15 +5,12 @@ import { memo } from "../core/page.js";
 import { isHome, SELF } from "./self.js";
 
 /** @typedef {import("./types.js").Problem} Problem */
-/** @typedef {{ Problems: Problem[], Standbys: import("./types.js").Standby[] }} Verdicts */
 
 export const PROBLEMS = "/v1/status/problems";
 
 const listedSource = () => live(PROBLEMS, { every: 5000 });
 const agentSource = () => live(SELF, { every: 600_000 });
-const encoded = memo((/** @type {Partial<Verdicts> | undefined} */ list) =>
-  JSON.stringify({ Problems: list?.Problems ?? [], Standbys: list?.Standbys ?? [] }),
-);
+const encoded = memo((/** @type {Problem[] | undefined} */ list) => JSON.stringify(list ?? []));
 const decoded = memo((/** @type {string} */ text) => JSON.parse(text));
 
 /**
@@ -30,17 +27,25 @@ export function watchProblems(page, onChange) {
   for (const source of [listedSource(), agentSource()]) page.onStop(source.listen(compare));
 }
 
-/** The problems of the datacenter that is shown. The array stays the same until they or the standbys change. */
+/** The problems of the datacenter that is shown. The array stays the same until they change. @returns {Problem[]} */
 export function knownProblems() {
-  return knownVerdicts().Problems;
+  const [listed, agent] = [listedSource(), agentSource()];
+  // Like all data, the last list stays while the agent is away.
+  const isKnown = !listed.error || listed.error.trouble === "lost";
+  // The servers list only the problems of the serving agent's datacenter.
+  const isOwn = !agent.isLoading && isHome(agent.data);
+  return decoded(encoded(isOwn && isKnown ? listed.data?.Problems : undefined));
 }
 
-/** The problems and the standbys. The object stays the same until they change. @returns {Verdicts} */
-export function knownVerdicts() {
-  const [listed, agent] = [listedSource(), agentSource()];
-  // The servers list only the problems of the serving agent's datacenter.
-  const isOwn = !agent.isLoading && isHome(agent.data) && !listed.error;
-  return decoded(encoded(isOwn ? listed.data : undefined));
+/**
+ * The summary has the verdicts on services with roles for every token, and as of its own moment, so they replace the
+ * polled ones.
+ * @param {Problem[]} polled @param {import("./types.js").HealthSummary} summary
+ */
+export function withRoleProblems(polled, { WithRoles = [], RoleProblems = [] }) {
+  const isReplaced = (/** @type {Problem} */ { Kind, Name, HasChecks }) =>
+    Kind === "service" && !HasChecks && WithRoles.includes(Name.toLowerCase());
+  return [...polled.filter((problem) => !isReplaced(problem)), ...RoleProblems];
 }
 
 /** The services with a problem that no failing check shows, by name. @param {Problem[]} problems */

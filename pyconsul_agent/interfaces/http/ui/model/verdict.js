@@ -7,7 +7,7 @@ import { count, listed, number } from "./words.js";
  * @typedef {import("./fleet.js").Fleet} Fleet
  * @typedef {import("./causes.js").Cause} Cause
  * @typedef {{ fleet: Fleet, causes: Cause[], findings: import("./types.js").Finding[], isLoading: boolean,
- *   isOld: boolean, hasGaps: boolean }} Seen old: the latest question about health failed; gaps: another one did
+ *   isOld: boolean, hasGaps: boolean }} Seen old: see `Page.whyOld`; gaps: a question about something else failed
  */
 
 /** What is out on purpose is listed, but asks for nobody. @param {Seen} seen */
@@ -20,11 +20,13 @@ export function headline({ fleet, causes, findings, isLoading, isOld, hasGaps })
     troubled.length && count(troubled.length, "service"),
     troubledNodes && count(troubledNodes, "node"),
   ]);
-  if (urgent) return `${subjects} ${urgent === 1 ? "needs" : "need"} attention`;
   if (isOld) return "The current health is not known";
+  if (urgent) return `${subjects} ${urgent === 1 ? "needs" : "need"} attention`;
   const others = beyondChecks(causes);
   if (others) return others;
   if (isLoading) return "Overview";
+  const drained = fleet.listed.filter((service) => service.drainedRole).length;
+  if (drained) return `${count(drained, "service has", "services have")} a role out for maintenance`;
   if (!seesAll) return services.length ? "No failures visible to you" : "The health of services is hidden";
   if (hasGaps || findings.length) return "No failing checks, but data is incomplete";
   if (!services.length) return "No services yet";

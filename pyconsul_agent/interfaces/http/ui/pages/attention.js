@@ -63,6 +63,8 @@ function causeView(cause, fleet, journal) {
   const { name, health, checks } = cause;
   const service = cause.kind === "service" ? cause.service : undefined;
   const isAll = service && service.tally.critical === total(service.tally);
+  // The standbys of a vacant role have been failing for longer than the service.
+  const dated = service?.failing[0]?.role ? checks.slice(0, 1) : checks;
   const related = service
     ? fleet
         .failingUpstreams(name)
@@ -76,9 +78,11 @@ function causeView(cause, fleet, journal) {
       h("a", { href: service ? to("services", name, "instances") : to("nodes", name, "health-checks") }, name),
       healthWord(health),
       h("span", { class: isAll ? "word critical" : "soft" }, service ? inWords(service.tally) : "node"),
-      sinceView(journal.sinceFirst(checks.filter((check) => check.Status === checks[0].Status))),
+      sinceView(journal.sinceFirst(dated.filter((check) => check.Status === checks[0].Status))),
     ),
     checks.slice(0, CHECKS_MAX).map((check, at) => checkLine(check, service?.failing[at])),
+    checks.length > CHECKS_MAX && h("p", { class: "related" }, `and ${number(checks.length - CHECKS_MAX)} more`),
+    service?.drainedRole && h("p", { class: "related" }, withCode(service.drainedRole.Summary)),
     checks.some((check) => check.isStarting) && h("p", { class: "related" }, "An instance is still starting."),
     service?.problem && [
       h("p", { class: "related" }, withCode(service.problem.Summary)),

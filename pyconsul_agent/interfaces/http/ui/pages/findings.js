@@ -24,7 +24,8 @@ const SHOWN_MAX = 4;
  * @param {Journal} journal
  */
 export function findingsView(name, fleet, upstreams, journal) {
-  const own = (fleet.byName.get(name)?.failing ?? []).filter((instance) => needsAttention(instance.health));
+  const subject = fleet.byName.get(name);
+  const own = (subject ? journal.inOrder(subject) : []).filter((instance) => needsAttention(instance.health));
   const cut = upstreams.filter((upstream) => upstream.verdict === "denied" || upstream.isAbsent);
   const failing = fleet.failingUpstreams(
     name,
@@ -102,7 +103,7 @@ function cutLine(caller, upstream, journal) {
 
 /** @param {ServiceHealth} service @param {string[]} through @param {Journal} journal */
 function upstreamLine(service, through, journal) {
-  const [first] = service.failing;
+  const [first] = journal.inOrder(service);
   return h(
     "li",
     { key: `upstream ${service.name}`, class: `trouble ${service.health}` },

@@ -6,7 +6,7 @@ import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
 import { distancesFrom } from "../model/distance.js";
 import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
-import { healthOf, instanceHealth, isMaintenance, tally, WORST_FIRST } from "../model/health.js";
+import { healthOf, instanceHealth, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { ownerOf, removeNode } from "../model/manage.js";
 import { MEMBERS, releaseOf } from "../model/members.js";
@@ -73,7 +73,7 @@ export function nodePage(page) {
               member && releaseOf(member),
             ),
             actions: may("node", name) && [
-              maintenanceButton({ node: name, address: Address }, owner, own.some(isMaintenance)),
+              maintenanceButton({ node: name, address: Address }, owner, own),
               health === "critical" &&
                 owner !== "own" &&
                 (owner !== "elsewhere" || may("operator")) &&
@@ -109,7 +109,7 @@ export function nodePage(page) {
                     )
                   : h("p", { class: "soft" }, "This node has no checks of its own."),
               ),
-              timelineView({ journal, checks: Checks, state, redraw: page.redraw }),
+              timelineView({ journal, checks: fleetOf(summary).marked(Checks), state, redraw: page.redraw }),
               servicesView(node.data, fleetOf(summary), journal, runs),
             ),
             h(

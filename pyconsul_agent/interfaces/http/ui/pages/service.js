@@ -11,7 +11,6 @@ import { hrefOf, INTENTIONS, nameOf } from "../model/intentions.js";
 import { instanceHealth, tally, WORST_FIRST } from "../model/health.js";
 import { Journal } from "../model/journal.js";
 import { watchMesh } from "../model/mesh.js";
-import { knownProblems } from "../model/problems.js";
 import { SELF } from "../model/self.js";
 import { count, number } from "../model/words.js";
 import { healthLine } from "../parts/health-columns.js";
@@ -83,7 +82,7 @@ export function servicePage(page) {
         actions:
           dashboard && h("a", { class: "button", href: dashboard, target: "_blank", rel: "noreferrer" }, "Metrics"),
       }),
-      problemsView(name),
+      problemsView(name, fleetOf(summary)),
       tabs(
         Object.entries(TABS).map(([key, [label]]) => ({
           href: to("services", name, key),
@@ -98,10 +97,11 @@ export function servicePage(page) {
   return () => whenFound(instances, { up, title: name }, view, summary.isLoading ? summary : agent);
 }
 
-/** What the servers report about a service and no failing check shows, such as a crash loop. @param {string} name */
-function problemsView(name) {
+/** What the servers report about a service and no failing check shows, such as a crash loop. @param {string} name
+ * @param {import("../model/fleet.js").Fleet} fleet */
+function problemsView(name, fleet) {
   const isNamed = (/** @type {string} */ other) => other.toLowerCase() === name.toLowerCase();
-  const problems = knownProblems().filter((problem) => !problem.HasChecks && problem.Services.some(isNamed));
+  const problems = fleet.problems.filter((problem) => !problem.HasChecks && problem.Services.some(isNamed));
   if (!problems.length) return null;
   const lines = problems.map((problem) =>
     h(
@@ -173,8 +173,16 @@ function instanceList(page, agent, journal, runs) {
   /** What somebody opened or closed by hand. @type {Map<string, boolean>} */
   const opened = new Map(node ? [[`${node} ${id}`, true]] : []);
   const state = { search: "", shown: PAGE };
+  const isChosen = (/** @type {Instance} */ { Node, Service }) => Node.Node === node && Service.ID === id;
+  // Back restores a scroll position of its own.
+  let isRevealed = !node || Boolean(history.state?.scroll);
   return (/** @type {Instance[]} */ all) => {
     const found = all.filter((instance) => textOf(instance).includes(state.search.toLowerCase()));
+    const listed = found.filter((instance, place) => place < state.shown || isChosen(instance));
+    if (!isRevealed && listed.some(isChosen)) {
+      isRevealed = true;
+      requestAnimationFrame(() => reveal(`${node} ${id}`));
+    }
     return h(
       "section",
       { "aria-labelledby": "instances", key: "instances" },
@@ -188,7 +196,7 @@ function instanceList(page, agent, journal, runs) {
       h(
         "ul",
         { class: "instances" },
-        found.slice(0, state.shown).map((instance) => {
+        listed.map((instance) => {
           const key = `${instance.Node.Node} ${instance.Service.ID}`;
           return instanceView(instance, {
             isOpen:
@@ -201,14 +209,23 @@ function instanceList(page, agent, journal, runs) {
           });
         }),
       ),
-      found.length > state.shown &&
+      found.length > listed.length &&
         h(
           "button",
           { type: "button", onclick: () => ((state.shown += PAGE), page.redraw()) },
-          `Show more (${number(found.length - state.shown)} left)`,
+          `Show more (${number(found.length - listed.length)} left)`,
         ),
     );
   };
+}
+
+/** Scrolls to an instance, and gives it the focus. @param {string} key */
+function reveal(key) {
+  const line = document.querySelector(`[data-instance="${CSS.escape(key)}"] > summary`);
+  if (!(line instanceof HTMLElement)) return;
+  const { top, bottom } = line.getBoundingClientRect();
+  if (top < 0 || bottom > innerHeight * 0.8) line.scrollIntoView({ block: "center" });
+  line.focus({ preventScroll: true });
 }
 
 /** @type {Tab} */

@@ -3,7 +3,7 @@
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
-import { instanceHealth, isMaintenance, tally } from "../model/health.js";
+import { instanceHealth, tally } from "../model/health.js";
 import { deregister, hasAgent, ownerOf } from "../model/manage.js";
 import { may } from "../model/rights.js";
 import { shortID } from "../model/words.js";
@@ -91,11 +91,7 @@ export function instanceView(instance, { isOpen, onToggle, self, journal, runs }
             "div",
             { class: "actions" },
             may("service", Service.Service) &&
-              maintenanceButton(
-                { node: Node.Node, address: Node.Address, service: Service.ID },
-                owner,
-                Checks.some((check) => isMaintenance(check) && check.ServiceID === Service.ID),
-              ),
+              maintenanceButton({ node: Node.Node, address: Node.Address, service: Service.ID }, owner, Checks),
             (may("service", Service.Service) || (owner === "external" && may("node", Node.Node))) &&
               h(
                 "button",

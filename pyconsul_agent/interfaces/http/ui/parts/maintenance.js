@@ -1,6 +1,7 @@
 /** Taking a service or a node out of service for a while, and bringing it back. */
 
 import { h } from "../core/view.js";
+import { isMaintenance } from "../model/health.js";
 import { lastInstancesOf, setMaintenance } from "../model/manage.js";
 import { listed } from "../model/words.js";
 import { openDialog } from "./dialog.js";
@@ -8,15 +9,18 @@ import { attempt } from "./notice.js";
 
 /** @typedef {{ node: string, address: string, service?: string }} What a node, or a service on it */
 
-/** @param {What} what @param {import("../model/manage.js").Owner} owner @param {boolean} isOut */
-export function maintenanceButton(what, owner, isOut) {
+/** @param {What} what @param {import("../model/manage.js").Owner} owner
+ * @param {import("../model/types.js").Check[]} checks its own, and for a service also its node's */
+export function maintenanceButton(what, owner, checks) {
+  const others = checks.filter((check) => !isMaintenance(check) || (check.ServiceID || "") !== (what.service ?? ""));
+  const isOut = others.length < checks.length;
   const name = what.service ? `${what.service} on ${what.node}` : what.node;
   const act = async () => {
     const reason = isOut ? "" : await askReason(name, await lastInstancesOf(what));
     if (reason === undefined) return;
     await attempt(
       () => setMaintenance(what, owner, !isOut, reason),
-      isOut ? `${name} is back in service` : `${name} is out for maintenance`,
+      isOut ? endWords(name, others) : `${name} is out for maintenance`,
     );
   };
   return h(
@@ -24,6 +28,14 @@ export function maintenanceButton(what, owner, isOut) {
     { type: "button", key: "maintenance", onclick: () => void act() },
     isOut ? "Bring back into service" : "Take out for maintenance",
   );
+}
+
+/** What the end of a maintenance achieves. @param {string} name @param {import("../model/types.js").Check[]} checks that remain */
+function endWords(name, checks) {
+  if (checks.some(isMaintenance)) return `${name} stays out of service, because its node is in maintenance`;
+  const critical = checks.filter((check) => check.Status === "critical");
+  if (critical.some((check) => !check.isStandby)) return `${name} is out of maintenance, but a check is failing`;
+  return critical.length ? `${name} is back on standby` : `${name} is back in service`;
 }
 
 /**

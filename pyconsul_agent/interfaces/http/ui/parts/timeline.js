@@ -2,7 +2,7 @@
 
 import { h } from "../core/view.js";
 import { healthOf } from "../model/health.js";
-import { flappingOf, healthAfter, idOf } from "../model/journal.js";
+import { flappingOf, healthAfter, idOf, withStandbys } from "../model/journal.js";
 import { count, moment, shortID } from "../model/words.js";
 import { actorView, detailsView, momentLink, subjectView, whatHappened } from "./change.js";
 import { choices } from "./page-head.js";
@@ -42,7 +42,10 @@ export function timelineView({ journal, checks, nodes = new Set(), isRelated = (
   const related = [...ofNodes].flatMap(([node, answer]) =>
     answer.rows.filter((row) => row.Node === node && isRelated(row) && !own.byCheck.has(idOf(row))),
   );
-  const rows = [...own.rows, ...related].sort((one, other) => one.Index - other.Index);
+  const rows = withStandbys(
+    [...own.rows, ...related].sort((one, other) => one.Index - other.Index),
+    checks,
+  );
   const lanes = lanesOf(rows, checks, (id, node) =>
     own.byCheck.has(id) ? own.from : Math.max(own.from, ofNodes.get(node)?.from ?? 0),
   );
@@ -109,7 +112,7 @@ function lanesOf(rows, checks, fromOf) {
       label: ServiceID ? `${shortID(ServiceID)} on ${Node}` : `Node ${Node}`,
       detail: check?.Name || CheckID,
       from: fromOf(id, Node),
-      first: Status ? healthOf({ CheckID, Status }) : "",
+      first: Status ? healthOf({ CheckID, Status, isStandby: !own.length && check?.isStandby }) : "",
       rows: own,
     };
   });

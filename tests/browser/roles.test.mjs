@@ -1,0 +1,105 @@
+/** Standbys, failed primaries and maintenance look the same on every page, for every token that may see them. */
+
+import assert from "node:assert/strict";
+import { setTimeout as sleep } from "node:timers/promises";
+import { guarded, secured, visit } from "./browser.mjs";
+import { button, manage } from "./editors.mjs";
+
+const Rules = 'service_prefix "pg" { policy = "read" } node_prefix "pg" { policy = "read" }';
+const policy = await manage("acl/policy", "PUT", { Name: "pg-readers", Rules });
+const reader = await manage("acl/token", "PUT", { Policies: [{ ID: policy.ID }] });
+const lineOf = (page, hasText) => page.locator(".trouble", { hasText });
+
+function report(Node, Status, Output = "in recovery") {
+  const Service = { Service: "pg", Meta: { "pyconsul-role": "primary" } };
+  const Check = { Name: "role", ServiceID: "pg", Status, Output };
+  return manage("catalog/register", "PUT", { Node, Address: "10.0.0.9", Service, Check });
+}
+
+/** A test that begins with the primary pg3 and two standbys. They stay registered, or would count as restarting. */
+function withDatabase(name, use, secret) {
+  const run = async (page) => {
+    await report("pg3", "passing");
+    for (const node of ["pg1", "pg2"]) await report(node, "critical");
+    await use(page);
+  };
+  guarded(name, run, secret);
+}
+
+withDatabase(
+  "a standby is critical on no page, for a token without agent:read",
+  async (page) => {
+    for (const path of [
+      "overview",
+      "services",
+      "services/pg/instances",
+      "services/pg/timeline",
+      "nodes",
+      "nodes/pg1",
+    ]) {
+      await visit(page, path, secured);
+      await page.locator("main .standby:not(.legend *)").first().waitFor({ state: "attached" });
+      assert.equal(await page.locator("main .critical:not(.legend *)").count(), 0, path);
+    }
+  },
+  reader.SecretID,
+);
+
+withDatabase("standbys stay standbys through a switchover, and when the agent is lost", async (page) => {
+  await visit(page, "services", secured);
+  const row = page.locator(".row", { hasText: /^pg/ });
+  await row.getByText("2 on standby").waitFor();
+  await row.evaluate((element) => {
+    const note = () => (window.wasCritical ||= Boolean(element.querySelector(".critical")));
+    new MutationObserver(note).observe(element, { subtree: true, childList: true, attributes: true });
+  });
+  await report("pg1", "passing");
+  await row.getByText("1 on standby").waitFor();
+  await report("pg3", "critical");
+  await row.getByText("2 on standby").waitFor();
+  await page.route("**/v1/**", (route) => route.abort());
+  await page.getByText("The agent is not responding.").waitFor();
+  await row.getByText("2 on standby").waitFor();
+  assert.ok(!(await page.evaluate(() => window.wasCritical)));
+});
+
+withDatabase(
+  "a failed primary is named first, with its reason and the time of its failure",
+  async (page) => {
+    await sleep(1100);
+    await report("pg3", "critical", "disk full");
+    const { Time } = (await manage("changes?kind=check&node=pg3&newest&limit=1")).Changes[0];
+    await visit(page, "overview", secured);
+    const line = lineOf(page, "Service pg has no healthy instance with the role primary.");
+    await line.locator(`time[datetime="${new Date(Time).toISOString()}"]`).waitFor();
+    assert.match(await line.locator(".output").first().innerText(), /pg3\s+disk full/);
+    await line.getByText("and 1 more").waitFor();
+  },
+  reader.SecretID,
+);
+
+withDatabase("draining the only primary warns, and the overview then says so", async (page) => {
+  const Service = { ID: "pg-pool", Service: "pg" };
+  await manage("catalog/register", "PUT", { Node: "pg1", Address: "10.0.0.9", Service });
+  await visit(page, "services/pg/instances/pg3/pg/health-checks", secured);
+  await button(page.locator('[data-instance="pg3 pg"]'), "Take out for maintenance").click();
+  await page.getByText("No healthy instance of pg with the role primary will be left.").waitFor();
+  await button(page, "Take it out").click();
+  const sentence = "Service pg has the holder of its role primary in maintenance.";
+  await page.getByText(sentence).waitFor();
+  await visit(page, "overview", secured);
+  await page.getByText(sentence).waitFor();
+  assert.doesNotMatch(await page.locator("h1").innerText(), /No fail|healthy/);
+});
+
+withDatabase("the end of an instance's drain on a drained node does not claim that it serves", async (page) => {
+  for (const Check of [{ CheckID: "_node_maintenance" }, { CheckID: "_service_maintenance:pg", ServiceID: "pg" }])
+    await manage("catalog/register", "PUT", {
+      Node: "pg3",
+      Address: "10.0.0.9",
+      Check: { ...Check, Name: "Maintenance", Status: "critical" },
+    });
+  await visit(page, "services/pg/instances/pg3/pg/health-checks", secured);
+  await button(page.locator('[data-instance="pg3 pg"]'), "Bring back into service").click();
+  await page.getByText("pg on pg3 stays out of service, because its node is in maintenance").waitFor();
+});
