@@ -120,7 +120,7 @@ guarded(
     await page.getByRole("button", { name: "Log in with a token" }).click();
     await page.getByLabel("Secret of your token").fill("wrong");
     await page.locator("dialog").getByRole("button", { name: "Log in" }).click();
-    await page.getByText("No token has this secret.").waitFor();
+    await page.getByText("This secret is mistyped, or its token has expired or was deleted.").waitFor();
     await page.getByLabel("Secret of your token").fill(management);
     await page.locator("dialog").getByRole("button", { name: "Log in" }).click();
     await page.locator(".rows .row").first().waitFor();
@@ -225,7 +225,7 @@ guarded(
     await page.locator("textarea").waitFor();
     await manage(`acl/token/${doomed.AccessorID}`, "DELETE");
     await open(page, "kv/motd/edit");
-    await page.getByText("The servers do not know this token").first().waitFor();
+    await page.getByText("Your token has expired or was deleted").first().waitFor();
   },
   doomed.SecretID,
 );
@@ -267,6 +267,9 @@ guarded("an auth method and its binding rules", async (page) => {
   assert.equal(await statusFor(SecretID, "kv/motd"), 200);
   await page.getByRole("button", { name: "role ${value.team}" }).click();
   await page.getByRole("button", { name: "Delete the rule" }).click();
+  await page.getByRole("heading", { name: "Delete the binding rule for the role ${value.team}?" }).waitFor();
+  assert.equal((await manage("acl/binding-rules?authmethod=staff")).length, 1);
+  await page.getByRole("button", { name: "Delete it" }).click();
   await page.getByText("if dev in list.groups").waitFor({ state: "detached" });
   await page.getByRole("button", { name: "Delete" }).click();
   await page.locator("dialog input").fill("staff");

@@ -85,6 +85,31 @@ def run_agents(program: Sequence[str], net: str, folder: Path, *flags: str, larg
         )
 
 
+@contextmanager
+def run_enrolled_servers(program: Sequence[str], net: str, folder: Path) -> Iterator[tuple[list[AgentProcess], str]]:
+    """Three enrolled servers and the secret of their admin.token, for tests that stop them."""
+    with ExitStack() as stack:
+
+        def start(number: int, *flags: str) -> AgentProcess:
+            name, address = f"server{number}", f"{net}.{number}"
+            words = words_of(program, name, address, folder / name, *flags)
+            agent = AgentProcess(words, address, folder / f"{name}.log").start()
+            stack.callback(agent.kill)
+            return agent
+
+        founder = start(1, "-init")
+        secret = wait_for((folder / "server1" / "admin.token").read_text, timeout_s=START_S).strip()
+        request = ("POST", "/v1/operator/enrollment/tokens", b'{"Subject": "server", "TTL": 3600}')
+        servers = [founder]
+        for number in (2, 3):
+            token = wait_for(
+                lambda: founder.call(*request, {"X-Consul-Token": secret}).json()["Token"], timeout_s=START_S
+            )
+            servers.append(start(number, "-retry-join", founder.address, "-join-token", token))
+        wait(founder, "/v1/status/peers", lambda peers: len(peers) == 3)
+        yield servers, secret
+
+
 def https_flags(folder: Path) -> tuple[str, ...]:
     """Flags for HTTPS with a certificate that has ten days and a half left."""
     certificate, key = folder / "cert.pem", folder / "key.pem"

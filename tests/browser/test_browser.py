@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.browser.agents import run_agents
+from tests.browser.agents import run_agents, run_enrolled_servers, url
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import claimed_net
 from tests.support.processes import OURS, ROOT
@@ -39,6 +39,9 @@ NPM = ("npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=e
 
 NET = "127.16.0"
 IN_GATE = ("keys.test.mjs", "overview.test.mjs", "token-editor.test.mjs")
+OUTAGE = "outage.test.mjs"
+"""It stops servers, so it has a cluster of its own."""
+SUITE = sorted({path.name for path in TESTS.glob("*.test.mjs")} - {OUTAGE})
 SOURCES = {
     "types": ["tsc", "-p", TESTS],
     "lint": ["eslint", "-c", TESTS / "eslint.config.mjs", UI, TESTS],
@@ -92,9 +95,22 @@ def test_ui_sources_pass_static_checks(tool, packages):
     assert subprocess.run([packages / "node_modules" / ".bin" / name, *arguments], cwd=ROOT).returncode == 0
 
 
-@pytest.mark.parametrize("file", gated(sorted(path.name for path in TESTS.glob("*.test.mjs")), IN_GATE))
+@pytest.mark.parametrize("file", gated(SUITE, IN_GATE))
 @pytest.mark.parametrize("variables", [in_ci(False), in_full(True)], indirect=True)
 def test_ui_passes_browser_suite(variables, file):
+    run_in_node(file, variables)
+
+
+def test_ui_claims_no_health_during_an_outage(chromium, packages, tmp_path):
+    with claimed_net(NET) as net, run_enrolled_servers(OURS, net, tmp_path) as (servers, secret):
+        variables = {
+            "AGENT": url(servers[0]), "SECURED": url(servers[0]), "MANAGEMENT": secret, "CHROMIUM": chromium,
+            "MODULES": str(packages), "SERVER_PIDS": ",".join(str(server.pid) for server in servers),
+        }  # fmt: skip
+        run_in_node(OUTAGE, variables)
+
+
+def run_in_node(file, variables):
     filter_flags = [f"--test-name-pattern={re.escape(os.environ['GREP'])}"] if "GREP" in os.environ else []
     command = [program("node"), "--test-reporter=spec", *filter_flags, "all.mjs"]
     assert subprocess.run(command, cwd=TESTS, env=os.environ | variables | {"ONLY": file}).returncode == 0

@@ -1,18 +1,17 @@
 /** Starts the interface: draws the shell, and the page that belongs to the address. */
 
-import { Refusal } from "./core/api.js";
-import { forgetAll, live, noteLeader } from "./core/live.js";
-import { connection, onConnection } from "./core/connection.js";
+import { onUnknownToken, OWN_TOKEN, Refusal } from "./core/api.js";
+import { forgetAll, live, restartAll } from "./core/live.js";
+import { doubt, onDoubt, watchFreshness } from "./core/freshness.js";
 import { Page } from "./core/page.js";
 import { follow, go, route, toDatacenter } from "./core/route.js";
-import { token } from "./core/token.js";
+import { hasLoginEnded, noteRejection, token } from "./core/token.js";
 import { draw, h } from "./core/view.js";
 import { forgetActors, onActors } from "./model/actors.js";
 import { forgetDrafts } from "./model/draft.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
-import { LEADER } from "./model/self.js";
 import { mayCloseDialogs } from "./parts/dialog.js";
 import { loginByCode, onLogin } from "./parts/login.js";
 import { notice } from "./parts/notice.js";
@@ -20,6 +19,7 @@ import { listenForPalette } from "./parts/palette.js";
 import { listenForSearch } from "./parts/search.js";
 import { listenForHelp } from "./parts/shortcuts.js";
 import { shell } from "./parts/shell.js";
+import { pageNote } from "./parts/states.js";
 import { pageMaker } from "./pages/index.js";
 
 const root = document.createElement("div");
@@ -44,21 +44,38 @@ function startFrame() {
   const summary = made.watch(SUMMARY);
   // The summary also says what the token may write, which any page may show.
   made.onStop(summary.listen(() => page?.redraw()));
-  const self = token() ? made.watch("/v1/acl/token/self", { every: 300_000 }) : null;
-  const leader = made.watch(LEADER, { every: 5000 });
-  made.onStop(leader.listen(() => noteLeader(leader.data !== "")));
-  watchProblems(made, () => {
-    made.redraw();
-    page?.redraw();
-  });
+  const self = watchLogin(made);
+  watchFreshness(made);
+  watchProblems(made, redrawAll);
   const about = () => ({
     datacenters: datacenters.data ?? [],
     troubled: { services: fleetOf(summary).troubled.length, nodes: fleetOf(summary).troubledNodes },
     self: self?.data ?? null,
-    isLed: leader.data !== "",
+    isOld: Boolean(page?.whyOld) || hasLoginEnded(),
   });
   frame = made;
   made.draw();
+}
+
+/** Watches the login's own token, and notes when the servers no longer know it. @param {Page} owner */
+function watchLogin(owner) {
+  const self = token() ? owner.watch(OWN_TOKEN, { every: 300_000 }) : null;
+  onUnknownToken(() => self && !self.isAsking && !self.error && self.refresh());
+  if (!self) return null;
+  const note = () => {
+    const hadEnded = hasLoginEnded();
+    noteRejection(Boolean(self.error?.isOfUnknownToken));
+    // Blocking queries would go on showing what the token could read.
+    if (hadEnded !== hasLoginEnded()) restartAll();
+    redrawAll();
+  };
+  owner.onStop(self.listen(note));
+  return self;
+}
+
+function redrawAll() {
+  frame?.redraw();
+  page?.redraw();
 }
 
 /** Shows the new address, unless the person chooses to stay in an edited dialog. */
@@ -87,7 +104,10 @@ function show() {
   }
   page?.stop();
   const made = new Page(here, () => {
-    draw(main, h("div", { key: name, class: `page page-${here.section}` }, view()));
+    const { whyOld } = made;
+    if (main.classList.contains("old") !== Boolean(whyOld)) frame?.redraw();
+    main.classList.toggle("old", Boolean(whyOld));
+    draw(main, [pageNote(whyOld), h("div", { key: name, class: `page page-${here.section}` }, view())]);
     document.title = made.title ? `${made.title} · ${here.dc}` : `pyconsul · ${here.dc}`;
   });
   page = made;
@@ -116,9 +136,9 @@ function firstDatacenter() {
   });
 }
 
-onConnection(() => {
-  frame?.redraw();
-  if (!connection.isLost) notice("The agent is responding again.");
+onDoubt((before) => {
+  redrawAll();
+  if (before === "lost" && !doubt()) notice("The agent is responding again.");
 });
 onRights(() => page?.redraw());
 onActors(() => page?.redraw());

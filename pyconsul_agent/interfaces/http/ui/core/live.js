@@ -7,7 +7,7 @@
  */
 
 import { aroundWrites, ask, Refusal } from "./api.js";
-import { cluster, reached, unreached } from "./connection.js";
+import { reached, unreached } from "./connection.js";
 import { route } from "./route.js";
 
 /**
@@ -25,9 +25,13 @@ const BYTES_PER_MS = 100;
 const ABSENT_MS = 120_000;
 const HURRIED_MS = 500;
 const KEPT_MAX = 60;
+/** Its answer is an empty text while the servers of the datacenter have no leader. */
+const LEADER = "/v1/status/leader";
 
 /** @type {Map<string, Live>} */
 const shared = new Map();
+/** The blocking queries that have given up their connections. @type {Set<Live>} */
+const released = new Set();
 
 /** The data of one path. */
 export class Live {
@@ -38,6 +42,10 @@ export class Live {
   index = 0;
   /** Whether the agent has said that ACLs left rows out. */
   isFiltered = false;
+  /** How many requests have ended with an answer or an error. */
+  outcomes = 0;
+  /** @type {{ at: number, blocks: boolean } | null} The request that is under way. */
+  #request = null;
   #size = 0;
   #isHurried = false;
   #rights = "";
@@ -61,6 +69,20 @@ export class Live {
     return this.data === undefined && !this.error;
   }
 
+  get isAsking() {
+    return this.#request !== null;
+  }
+
+  /** Whether it shows an earlier answer, because the latest request failed. */
+  get isOld() {
+    return Boolean(this.data && this.error);
+  }
+
+  /** Whether a blocking query has held its connection for this long. @param {number} ms */
+  hasBlockedFor(ms) {
+    return this.#request !== null && this.#request.blocks && performance.now() - this.#request.at >= ms;
+  }
+
   /** @param {() => void} listener @returns {() => void} ends it */
   listen(listener) {
     this.#listeners.add(listener);
@@ -80,6 +102,7 @@ export class Live {
   pause() {
     this.#running?.abort();
     this.#running = null;
+    this.#request = null;
   }
 
   /** Asks again at once: after a change of our own, or when somebody presses "try again". */
@@ -102,15 +125,19 @@ export class Live {
     while (!signal.aborted) {
       const started = performance.now();
       this.#isHurried = false;
+      this.#request = { at: started, blocks: path !== this.path };
       try {
         const answer = await ask(path, { signal });
+        if (signal.aborted) return;
+        this.#request = null;
+        this.outcomes += 1;
         reached();
         failures = 0;
-        [this.#size, this.isFiltered] = [answer.size, answer.isFiltered];
         this.#take(answer);
       } catch (error) {
         if (signal.aborted) return;
         if (!(error instanceof Refusal)) throw error;
+        this.#request = null;
         failures = this.#fail(error, failures);
       }
       await this.#rest(this.#pauseAfter(failures, performance.now() - started), signal);
@@ -134,9 +161,11 @@ export class Live {
   }
 
   /** @param {import("./api.js").Answer} answer */
-  #take({ data, index, rights }) {
+  #take({ data, index, rights, size, isFiltered }) {
     const isKnown = !this.ignoresIndex && index !== 0 && index === this.index && rights === this.#rights;
-    const isSame = this.data !== undefined && !this.error && isKnown;
+    // What depends on the time, such as a verdict on a role, changes without a new index.
+    const isSame = this.data !== undefined && !this.error && isKnown && size === this.#size;
+    [this.#size, this.isFiltered] = [size, isFiltered];
     this.#rights = rights;
     // An index may go backwards after a restore; then only a fresh start sees everything.
     this.index = index < this.index ? 0 : index;
@@ -148,6 +177,12 @@ export class Live {
 
   /** @param {Refusal} error @param {number} failures */
   #fail(error, failures) {
+    // A computer that wakes up or changes its network breaks the open requests, although the agent is fine.
+    if (error.trouble === "lost" && !failures && this.data !== undefined) {
+      this.index = 0;
+      return 1;
+    }
+    this.outcomes += 1;
     if (error.trouble === "lost") unreached();
     else reached();
     // What was there stays visible while the agent is away; what is gone or forbidden does not.
@@ -163,7 +198,9 @@ export class Live {
   /** @param {number} failures @param {number} took */
   #pauseAfter(failures, took) {
     if (this.error?.trouble === "absent") return ABSENT_MS;
-    if (failures) return Math.min(PAUSE_MS_MAX, 500 * 2 ** failures) * (0.75 + Math.random() / 2);
+    // The heartbeat must notice soon that the agent is back.
+    const longest = this.path.startsWith(LEADER) ? this.every : PAUSE_MS_MAX;
+    if (failures) return Math.min(longest, 500 * 2 ** failures) * (0.75 + Math.random() / 2);
     if (this.every || !this.index) return this.every || 5000;
     return Math.max(PAUSE_MS_MIN, Math.min(PAUSE_MS_MAX, this.#size / BYTES_PER_MS)) - took;
   }
@@ -191,18 +228,36 @@ export function live(path, options = {}) {
   return found;
 }
 
-/** What waits for a leader is asked again in another way. @param {boolean} isLed whether the servers have one now */
-export function noteLeader(isLed) {
-  if (cluster.isLed === isLed) return;
-  cluster.isLed = isLed;
+/** The leader's address. Its regular answers show that the agent works. */
+export function heartbeat() {
+  return live(LEADER, { every: 5000 });
+}
+
+/** Gives up all open requests, and asks again. */
+export function restartAll() {
   pauseAll();
   resumeAll();
+}
+
+/** Pauses the blocking queries that have held a connection for this long, until `resumeReleased`. @param {number} ms */
+export function releaseConnections(ms) {
+  for (const query of shared.values()) {
+    if (!query.hasBlockedFor(ms)) continue;
+    query.pause();
+    released.add(query);
+  }
+}
+
+export function resumeReleased() {
+  for (const query of released) query.resume();
+  released.clear();
 }
 
 /** After a login everything may look different. */
 export function forgetAll() {
   pauseAll();
   shared.clear();
+  released.clear();
 }
 
 /** After a change of our own, whoever shows its result asks at once. @param {string} start of the paths */
@@ -221,8 +276,10 @@ function resumeAll() {
 document.addEventListener("visibilitychange", () => (document.hidden ? pauseAll() : resumeAll()));
 
 // With several windows open every connection may be taken: a write must not wait for a blocking query to end.
+// The heartbeat goes on, because a write to a frozen agent never ends.
 aroundWrites(() => {
-  pauseAll();
+  const beat = heartbeat();
+  for (const query of shared.values()) if (query !== beat) query.pause();
   return resumeAll;
 });
 

@@ -1,5 +1,6 @@
 /** What every page gets: data to watch, and a way to be drawn again. */
 
+import { whyOld } from "./freshness.js";
 import { live } from "./live.js";
 
 /**
@@ -18,6 +19,8 @@ export class Page {
   #isDrawing = 0;
   /** @type {(() => void)[]} */
   #ends = [];
+  /** @type {import("./live.js").Live[]} */
+  #sources = [];
 
   /** @param {Route} route @param {() => void} draw */
   constructor(route, draw) {
@@ -41,7 +44,14 @@ export class Page {
   watch(path, options) {
     const source = live(path, options);
     this.#ends.push(source.listen(this.redraw));
+    this.#sources.push(source);
     return source;
+  }
+
+  /** Why the page's data is old, as a sentence; empty while it is current. Polled details report their own errors. */
+  get whyOld() {
+    const error = this.#sources.find((source) => !source.every && source.isOld)?.error;
+    return whyOld() || (error ? `The last update failed: ${error.message.replace(/\.$/, "")}.` : "");
   }
 
   /** @param {() => void} end */

@@ -5,8 +5,6 @@ import { route } from "../core/route.js";
 /** @typedef {{ Config: { NodeName: string, Datacenter: string }, DebugConfig?: { DNSDomain?: string } }} Self */
 
 export const SELF = "/v1/agent/self";
-/** Its answer is an empty text while the servers of the datacenter have none. */
-export const LEADER = "/v1/status/leader";
 
 /**
  * Whether the page shows the agent's own datacenter.

@@ -11,7 +11,7 @@ import { count, duration, number, shortDuration } from "../model/words.js";
  * @typedef {import("../model/types.js").Diagnosis} Diagnosis
  * @typedef {import("../model/types.js").Server} Server
  * @typedef {import("../model/types.js").Member} Member
- * @typedef {{ leader?: string, peers?: string[], diagnosis?: Diagnosis }} Seen addresses, which need no token
+ * @typedef {{ leader?: string, peers?: string[], diagnosis?: Diagnosis, isOld: boolean }} Seen addresses, which need no token
  */
 
 const NAMES_MAX = 5;
@@ -71,7 +71,7 @@ export function diagnosisView(diagnosis) {
  * @param {Seen} seen who may not ask autopilot still sees who there is
  */
 export function serversView(servers, seen) {
-  const isOld = Boolean(servers.error) || seen.leader === "";
+  const isOld = Boolean(servers.error) || seen.isOld;
   /** @type {Server[] | undefined} */
   const known = isOld ? undefined : servers.data?.Servers;
   const newest = Math.max(0, ...(known ?? []).map((server) => server.LastIndex));

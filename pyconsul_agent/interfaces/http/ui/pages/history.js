@@ -10,7 +10,7 @@ import { moment } from "../model/words.js";
 import { commitsView } from "../parts/commits.js";
 import { choices, pageHead } from "../parts/page-head.js";
 import { timeView } from "../parts/since.js";
-import { empty, loading } from "../parts/states.js";
+import { denied, empty, loading } from "../parts/states.js";
 
 /**
  * @typedef {import("../core/live.js").Live} Live
@@ -174,6 +174,8 @@ function timeInput(instant, onChange) {
 
 /** @param {Filters} filters @param {Live[]} sources the earlier first */
 function resultView(filters, sources) {
+  const refusal = sources.find((source) => source.error?.trouble === "denied")?.error;
+  if (refusal) return denied(refusal);
   const unknown = sources.map(whyUnknown).find(Boolean);
   if (unknown) return empty("History is unavailable", unknown);
   const answers = sources.map(rowsOf).filter((answer) => answer !== null);
@@ -183,12 +185,15 @@ function resultView(filters, sources) {
   const link = (/** @type {string} */ words, /** @type {Partial<Filters>} */ change) =>
     h("p", { class: "more", key: words }, h("a", { href: toHistory({ ...filters, before: "", ...change }) }, words));
   const cut = earlier.isCut ? earlier.all[0]?.Index : undefined;
+  // The next page begins with the commit that was cut, unless that commit fills a page.
+  const isFilled = earlier.all.at(-1)?.Index === cut;
   return [
     filters.before && link("Back to the latest", {}),
     later?.isCut && link("Later changes", { at: instantOf(rows[rows.length - 1].Time) }),
     commitsView(rows, { marked: Date.parse(filters.at), cut }) ||
       empty("No change matches", mayHideItems() ? "No changes are visible to you." : "No changes are recorded."),
-    cut && link("Earlier changes", { at: "", before: String(cut) }),
+    cut && isFilled && h("p", { class: "soft more" }, "This commit may have more changes than one page can list."),
+    cut && link("Earlier changes", { at: "", before: String(isFilled ? cut : cut + 1) }),
   ];
 }
 

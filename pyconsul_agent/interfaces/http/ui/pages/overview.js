@@ -1,14 +1,15 @@
 /** The cluster at a glance: one sentence, every service as a group of columns, and what needs somebody. */
 
+import { heartbeat } from "../core/live.js";
 import { memo } from "../core/page.js";
 import { h } from "../core/view.js";
 import { oncePerMachine } from "../model/absences.js";
 import { causes } from "../model/causes.js";
 import { fleetOf, SUMMARY } from "../model/fleet.js";
-import { Journal } from "../model/journal.js";
+import { Journal, withStandbys } from "../model/journal.js";
 import { MEMBERS } from "../model/members.js";
 import { knownProblems, PROBLEMS } from "../model/problems.js";
-import { isHome, LEADER, SELF } from "../model/self.js";
+import { isHome, SELF } from "../model/self.js";
 import { watchUpstreams } from "../model/upstreams.js";
 import { headline, summary } from "../model/verdict.js";
 import { duration } from "../model/words.js";
@@ -32,7 +33,8 @@ const CHANGES_MAX = 8;
 export function overviewPage(page) {
   page.title = "Overview";
   const source = page.watch(SUMMARY);
-  const leader = page.watch(LEADER, OFTEN);
+  const leader = heartbeat();
+  page.onStop(leader.listen(page.redraw));
   const journal = new Journal(page, source);
   const diagnosis = page.watch("/v1/status/diagnosis", OFTEN);
   const listed = page.watch(PROBLEMS, OFTEN);
@@ -61,7 +63,7 @@ export function overviewPage(page) {
       causes: causes(fleet, unreachable, journal),
       isLoading:
         !source.data || [agent, diagnosis, listed, leader, unreachable, journal].some((input) => input.isLoading),
-      isOld: Boolean(source.data && (source.error || leaderless)),
+      isOld: Boolean(source.data && page.whyOld),
       hasGaps: Boolean(unknown || unreachable.unknown || (isOwn && (listed.error || listed.data?.Hidden))),
     };
     const past = journal.unknown && `Start times, flapping and removals are not known. ${journal.unknown}`;
@@ -130,18 +132,23 @@ function watchSide(page, leader, journal) {
     h(
       "div",
       { class: "cluster" },
-      serversView(servers, { leader: leader.data, peers: peers.data, diagnosis: diagnosed }),
-      isOwn && isServer && safeguardsView(metrics, notifications),
+      serversView(servers, {
+        leader: leader.data,
+        peers: peers.data,
+        diagnosis: diagnosed,
+        isOld: Boolean(page.whyOld),
+      }),
+      isOwn && isServer && safeguardsView(metrics, notifications, diagnosed?.Findings ?? []),
       lastHour(isOwn),
-      !isBlind && changesView(journal, fleet.seesAll),
+      !isBlind && changesView(journal, fleet),
       isOwn && membersView(members, fleet.seesAllNodes),
       isOwn && certificateView(metrics),
     );
 }
 
-/** @param {Journal} journal @param {boolean} seesAll */
-function changesView({ recent, unknown }, seesAll) {
-  const list = recent && changesList(recent.rows, CHANGES_MAX, { isBrief: true });
+/** @param {Journal} journal @param {import("../model/fleet.js").Fleet} fleet */
+function changesView({ recent, unknown }, { seesAll, standbyChecks }) {
+  const list = recent && changesList(withStandbys(recent.rows, standbyChecks), CHANGES_MAX, { isBrief: true });
   return h(
     "section",
     { "aria-labelledby": "changes", key: "changes" },

@@ -1,11 +1,13 @@
 /** What stays while pages come and go: the menu, the datacenter, the connection, who one is. */
 
 import { connection } from "../core/connection.js";
+import { doubt } from "../core/freshness.js";
 import { go, route, to, toDatacenter } from "../core/route.js";
 import { settings } from "../core/settings.js";
-import { token } from "../core/token.js";
+import { hasLoginEnded, token } from "../core/token.js";
 import { h } from "../core/view.js";
-import { mark } from "./icon.js";
+import { moment } from "../model/words.js";
+import { icon, mark } from "./icon.js";
 import { openPalette } from "./palette.js";
 import { openHelp } from "./shortcuts.js";
 import { login, logout } from "./login.js";
@@ -32,9 +34,9 @@ const ACCESS = [
 
 /**
  * @param {{ datacenters: string[], troubled: Record<string, number>, self: { Description?: string,
- *   AccessorID?: string } | null, isLed: boolean }} about
+ *   AccessorID?: string } | null, isOld: boolean }} about
  */
-export function shell({ datacenters, troubled, self, isLed }) {
+export function shell({ datacenters, troubled, self, isOld }) {
   const here = route();
   const current = here.section === "acls" ? `acls/${here.rest[0] ?? "tokens"}` : here.section;
   return h(
@@ -46,6 +48,11 @@ export function shell({ datacenters, troubled, self, isLed }) {
       { class: "brand" },
       h("a", { href: to("overview"), "aria-label": "pyconsul, overview" }, mark(), h("b", null, "pyconsul")),
       datacenterPicker(here.dc, datacenters),
+      h(
+        "button",
+        { type: "button", class: "find", "aria-label": "Search", onclick: () => void openPalette() },
+        icon("search"),
+      ),
       h("button", { type: "button", class: "menu", popovertarget: "menu" }, "Menu"),
     ),
     h(
@@ -73,24 +80,35 @@ export function shell({ datacenters, troubled, self, isLed }) {
         { class: "who" },
         token()
           ? [
-              h("span", { title: self?.AccessorID }, self?.Description || "Logged in"),
+              h(
+                "span",
+                { title: self?.AccessorID },
+                hasLoginEnded() ? "Login ended" : self?.Description || "Logged in",
+              ),
               h("button", { type: "button", class: "plain", onclick: logout }, "Log out"),
             ]
           : h("button", { type: "button", class: "plain", onclick: () => void login() }, "Log in"),
       ),
     ),
-    h(
-      "p",
-      { class: connection.isLost ? "line lost" : "line", role: "status" },
-      connection.isLost
-        ? `No response from the agent since ${connection.since.toLocaleTimeString()}. Showing the last known data; retrying.`
-        : isLed
-          ? [
-              h("span", null, "Live"),
-              h("button", { type: "button", class: "plain", onclick: () => void openHelp() }, "Keyboard"),
-            ]
-          : h("a", { class: "word critical", href: to("overview") }, "No leader: see why"),
-    ),
+    statusLine(isOld),
+  );
+}
+
+/** @param {boolean} isOld whether the page's data is, for whatever reason */
+function statusLine(isOld) {
+  const line = (/** @type {string} */ name, /** @type {import("../core/view.js").Child[]} */ ...content) =>
+    h("p", { class: name, role: "status" }, content);
+  if (doubt() === "lost")
+    return line(
+      "line lost",
+      `No response from the agent since ${moment(connection.lastHeard)}. Showing the last known data; retrying.`,
+    );
+  if (doubt() === "leaderless")
+    return line("line", h("a", { class: "word critical", href: to("overview") }, "No leader: see why"));
+  return line(
+    isOld ? "line old" : "line",
+    h("span", null, isOld ? "Not up to date" : "Live"),
+    h("button", { type: "button", class: "plain", onclick: () => void openHelp() }, "Keyboard"),
   );
 }
 

@@ -1,7 +1,10 @@
 /** What a page shows when it has nothing to show. */
 
-import { to } from "../core/route.js";
-import { token } from "../core/token.js";
+import { cluster } from "../core/connection.js";
+import { doubt } from "../core/freshness.js";
+import { LOGIN_ADVICE } from "../core/messages.js";
+import { route, to } from "../core/route.js";
+import { hasLoginEnded, token } from "../core/token.js";
 import { h } from "../core/view.js";
 import { mayHideItems } from "../model/rights.js";
 import { icon } from "./icon.js";
@@ -80,7 +83,7 @@ const TEXTS = {
 export function trouble(source) {
   const { error } = source;
   if (!error) return null;
-  if (error.trouble === "denied") return denied(error.message);
+  if (error.trouble === "denied") return denied(error);
   const title = {
     lost: "The agent is not responding",
     leaderless: "The cluster has no leader",
@@ -101,14 +104,36 @@ export function trouble(source) {
   );
 }
 
-/** @param {string} reason */
-export function denied(reason) {
+/** @param {import("../core/api.js").Refusal} error */
+export function denied({ isOfUnknownToken }) {
+  // The note above the page says it.
+  if (hasLoginEnded()) return null;
+  const unknown = cluster.isLed ? "Your token has expired or was deleted" : "The servers do not know this token";
+  const advice = "Log in with a token that has the permission, or ask your cluster's administrator.";
   return h(
     "div",
     { class: "empty", key: "denied", role: "alert" },
-    h("h2", null, reason.includes("not found") ? "The servers do not know this token" : "Your token may not see this"),
-    h("p", null, "Log in with a token that has the permission, or ask your cluster's administrator."),
+    h("h2", null, isOfUnknownToken ? unknown : "Your token may not see this"),
+    h("p", null, isOfUnknownToken ? LOGIN_ADVICE : advice),
     h("button", { type: "button", class: "primary", onclick: () => login() }, "Log in with a token"),
+  );
+}
+
+/** Stands above every page whose login has ended, or whose data is old. @param {string} whyOld */
+export function pageNote(whyOld) {
+  const note = (/** @type {Child[]} */ ...content) =>
+    h("p", { class: "page-note", key: "note", role: "alert" }, content);
+  if (hasLoginEnded())
+    return note(
+      h("span", null, h("b", null, "Your token has expired or was deleted. "), LOGIN_ADVICE),
+      h("button", { type: "button", onclick: () => login() }, "Log in with a token"),
+    );
+  return (
+    whyOld !== "" &&
+    note(
+      h("span", null, h("b", null, whyOld), " What you see is old: the current health and data are not known."),
+      doubt() === "leaderless" && route().section !== "overview" && h("a", { href: to("overview") }, "See why"),
+    )
   );
 }
 
