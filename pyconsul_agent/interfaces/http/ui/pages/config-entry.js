@@ -1,6 +1,6 @@
 /** One config entry, or a new one, as JSON; stored only if nobody else changed it meanwhile. */
 
-import { put, remove, url } from "../core/api.js";
+import { put, Refusal, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
@@ -14,6 +14,7 @@ import { mayWriteEntry } from "../model/rights.js";
 import { commitsView, reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm } from "../parts/document.js";
+import { storeEntry } from "../parts/entry-write.js";
 import { attempt } from "../parts/notice.js";
 import { pageHead } from "../parts/page-head.js";
 import { loading, whenThere } from "../parts/states.js";
@@ -109,7 +110,10 @@ function knownEntry(page, kind, name) {
     {
       noun: "entry",
       read: () => readAtPrimary(path),
-      send: (entry, current) => put(`/v1/config?cas=${current.ModifyIndex}`, entry),
+      send(entry, current) {
+        if (entry.Kind === current.Kind && entry.Name === current.Name) return storeEntry(entry, current);
+        throw new Refusal("refused", "An entry cannot be renamed, or get another kind. Create a new entry instead.");
+      },
     },
     page.redraw,
   );
@@ -148,7 +152,7 @@ function knownEntry(page, kind, name) {
 async function forget(kind, name, seen) {
   const isSure = await confirmed({
     title: `Delete ${name}?`,
-    text: h("p", null, `The ${kind} of ${name} revert to the mesh's defaults.`),
+    text: h("p", null, `The settings in this ${kind} entry no longer apply.`),
     action: "Delete the entry",
   });
   // It compares contents, because check-and-set would always fail with the index of a secondary datacenter's replica.

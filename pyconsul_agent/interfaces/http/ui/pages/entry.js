@@ -198,7 +198,12 @@ function valueView(entry, draft, isKept) {
     h(
       "div",
       { class: "actions", key: "actions" },
-      mayWrite && h("button", { type: "submit", class: "primary", disabled: !draft.isEdited }, "Save"),
+      mayWrite &&
+        h(
+          "button",
+          { type: "submit", class: "primary", disabled: !draft.isEdited },
+          draft.isGone ? "Create it again" : "Save",
+        ),
       discard,
       mayWrite &&
         !problem &&
@@ -206,6 +211,7 @@ function valueView(entry, draft, isKept) {
         h("button", { type: "button", key: "format", onclick: () => write(indented(text)) }, "Tidy up"),
       h("button", { type: "button", key: "copy", onclick: () => void copy(text) }, "Copy"),
       mayWrite &&
+        !draft.isGone &&
         h(
           "button",
           { type: "button", key: "delete", class: "danger", onclick: () => void forget(entry, isKept) },
@@ -238,8 +244,17 @@ function saveByKey(event) {
 /** @param {Entry} entry @param {Draft} draft */
 async function save(entry, draft) {
   if (!draft.isEdited) return;
+  if (draft.isGone) return recreate(entry.Key, draft);
   if (draft.hasConflict) return reportConflict();
   if (await confirmChange(entry, draft)) await saveDraft(draft, `${entry.Key} was stored`);
+}
+
+/** Stores the edit of a key that was deleted meanwhile, unless the key is back. @param {string} key @param {Draft} draft */
+async function recreate(key, draft) {
+  const { Value, Flags, ExpireAfter } = draft.value;
+  if (!(await put(writeUrl(key, `cas=0&flags=${Flags}`, ExpireAfter), Value))) return reportConflict();
+  draft.discard();
+  notice(`${key} was stored`);
 }
 
 /** Shows what will change, and asks. @param {Entry} entry @param {Draft} draft */

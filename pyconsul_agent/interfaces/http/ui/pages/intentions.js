@@ -1,6 +1,6 @@
 /** Who may connect to whom: the list, a question to it, and a form. */
 
-import { ask } from "../core/api.js";
+import { ask, Refusal } from "../core/api.js";
 import { memo } from "../core/page.js";
 import { go, route, to, toHistory } from "../core/route.js";
 import { refresh } from "../core/live.js";
@@ -24,7 +24,8 @@ export function intentionsPage(page) {
   page.title = "Intentions";
   const intentions = page.watch(INTENTIONS);
   const names = serviceNames(page);
-  const state = { search: "", source: "", destination: "", answer: "" };
+  const state = { search: "" };
+  const question = connectionTest(page, intentions);
   const index = memo((/** @type {Intention[]} */ all) =>
     all.map((intention) => ({
       intention,
@@ -68,19 +69,6 @@ export function intentionsPage(page) {
   page.moved = () => void openForm();
   page.moved();
 
-  const test = async (/** @type {Event} */ event) => {
-    event.preventDefault();
-    const { source, destination } = state;
-    const { data } = await ask(
-      `${INTENTIONS}/check?source=${encodeURIComponent(source)}&destination=${encodeURIComponent(destination)}`,
-    );
-    const deciding = decidedBy(source, destination, intentions.data ?? []);
-    state.answer = data.Allowed
-      ? `Yes, ${source} may connect to ${destination}.`
-      : `No, ${source} may not connect to ${destination}${deciding && needsJWT(deciding) ? " without a JWT" : ""}.`;
-    page.redraw();
-  };
-
   return () => [
     pageHead({
       title: "Intentions",
@@ -93,33 +81,74 @@ export function intentionsPage(page) {
     intentions.isFiltered && intentions.data?.length > 0 && hiddenNote("intentions"),
     whenThere(intentions, () => {
       const shown = index(intentions.data).filter(matcher(state.search));
-      return !intentions.data.length
-        ? emptyList("No intentions yet", "Until there is one, the agents' default applies to every connection.")
-        : [
-            h(
-              "div",
-              { class: "tools", key: "tools" },
-              searchField({
-                value: state.search,
-                label: "Search by service or reason",
-                onChange: (search) => ((state.search = search), page.redraw()),
-              }),
-              questionView(state, test, names()),
-            ),
-            shown.length ? rows.show(shown) : empty("No intention matches", `Nothing matches “${state.search}”.`),
-          ];
+      const hasAny = intentions.data.length > 0;
+      return [
+        h(
+          "div",
+          { class: "tools", key: "tools" },
+          hasAny &&
+            searchField({
+              value: state.search,
+              label: "Search by service or reason",
+              onChange: (search) => ((state.search = search), page.redraw()),
+            }),
+          question(names()),
+        ),
+        !hasAny
+          ? emptyList("No intentions yet", "Until there is one, the agents' default applies to every connection.")
+          : shown.length
+            ? rows.show(shown)
+            : empty("No intention matches", `Nothing matches “${state.search}”.`),
+      ];
     }),
   ];
 }
 
 /**
- * @param {{ source: string, destination: string, answer: string }} state
+ * The question whether one service may connect to another. Its answer follows the intentions.
+ * @param {import("../core/page.js").Page} page @param {import("../core/live.js").Live} intentions
+ */
+function connectionTest(page, intentions) {
+  const typed = { source: "", destination: "" };
+  /** @type {{ source: string, destination: string, answer: string } | null} */
+  let asked = null;
+  const run = async () => {
+    // An earlier request may end later. It then writes to an object that is no longer shown.
+    const mine = (asked = { source: typed.source.trim(), destination: typed.destination.trim(), answer: "" });
+    page.redraw();
+    mine.answer = await answerTo(mine.source, mine.destination, intentions);
+    page.redraw();
+  };
+  page.onStop(intentions.listen(() => asked && void run()));
+  const set = (/** @type {"source" | "destination"} */ name) => (/** @type {any} */ event) => {
+    typed[name] = event.target.value;
+    asked = null;
+    page.redraw();
+  };
+  const test = (/** @type {Event} */ event) => (event.preventDefault(), void run());
+  return (/** @type {string[]} */ names) => questionView(asked?.answer ?? "", set, test, names);
+}
+
+/** @param {string} source @param {string} destination @param {import("../core/live.js").Live} intentions */
+async function answerTo(source, destination, intentions) {
+  try {
+    const { data } = await ask(`${INTENTIONS}/check?${new URLSearchParams({ source, destination })}`);
+    if (data.Allowed) return `Yes, ${source} may connect to ${destination}.`;
+    const deciding = decidedBy(source, destination, intentions.data ?? []);
+    return `No, ${source} may not connect to ${destination}${deciding && needsJWT(deciding) ? " without a JWT" : ""}.`;
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    return `Not known: ${error.message}`;
+  }
+}
+
+/**
+ * @param {string} answer
+ * @param {(name: "source" | "destination") => (event: Event) => void} set
  * @param {(event: Event) => void} test
  * @param {string[]} names
  */
-function questionView(state, test, names) {
-  const set = (/** @type {"source" | "destination"} */ name) => (/** @type {any} */ event) =>
-    (state[name] = event.target.value);
+function questionView(answer, set, test, names) {
   return h(
     "form",
     { class: "question", onsubmit: test },
@@ -140,7 +169,7 @@ function questionView(state, test, names) {
       oninput: set("destination"),
     }),
     h("button", { type: "submit" }, "Ask"),
-    h("output", null, state.answer),
+    h("output", null, answer),
     h(
       "datalist",
       { id: "services" },

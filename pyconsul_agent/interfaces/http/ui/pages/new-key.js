@@ -1,6 +1,6 @@
 /** A new key. It is stored only if there is none of that name, so nothing is overwritten by a slip. */
 
-import { put } from "../core/api.js";
+import { put, Refusal } from "../core/api.js";
 import { go, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { pageDraft } from "../model/draft.js";
@@ -22,7 +22,14 @@ export function newKeyPanel(page, folder) {
       noun: "key",
       start: { key: folder, text: "", expireAfter: "" },
       exists: ({ key }) => `Key ${key} already exists.`,
-      send: ({ key, text, expireAfter }) => put(writeUrl(key, "cas=0", expireAfter), text),
+      send({ key, text, expireAfter }) {
+        if (key.endsWith("/") && text)
+          throw new Refusal(
+            "refused",
+            "A name that ends with a slash is a folder. Add the key's name, or remove the value.",
+          );
+        return put(writeUrl(key, "cas=0", expireAfter), text);
+      },
     },
     page.redraw,
   );

@@ -1,6 +1,6 @@
 /** One prepared query, and what it answers right now. */
 
-import { ask, put, remove, url } from "../core/api.js";
+import { ask, put, Refusal, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
@@ -10,7 +10,7 @@ import { readCurrent } from "../model/current.js";
 import { keptDraft, pageDraft } from "../model/draft.js";
 import { QUERY_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
-import { count } from "../model/words.js";
+import { count, moment } from "../model/words.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm } from "../parts/document.js";
 import { addressOf } from "../parts/instance.js";
@@ -19,8 +19,10 @@ import { pageHead } from "../parts/page-head.js";
 import { whenEditable } from "../parts/states.js";
 import { inWords, QUERIES } from "./queries.js";
 
-/** @typedef {{ Datacenter: string, Failovers: number, Nodes: import("../model/types.js").Instance[] }} Result */
+/** @typedef {{ Datacenter: string, Failovers: number, Nodes: import("../model/types.js").Instance[], at: number }} Result */
 
+const TOKEN_HIDDEN =
+  "This query has a token that only acl:write may read, and a save replaces it. In the JSON, enter the token's secret, or remove Token to run the query with each caller's token.";
 const UP = () => ({ href: to("queries"), label: "Prepared queries" });
 const START = { Name: "", Service: { Service: "", OnlyPassing: true, Failover: { NearestN: 2 } }, DNS: { TTL: "10s" } };
 
@@ -62,22 +64,26 @@ function knownQuery(page, id) {
       noun: "query",
       content: ([{ ID, ...query }]) => contentOf(query),
       read: () => readCurrent(path),
-      send: (query) => put(path, query),
+      send(query) {
+        if (query.Token === "<hidden>") throw new Refusal("refused", TOKEN_HIDDEN);
+        return put(path, query);
+      },
     },
     page.redraw,
   );
-  /**
-   * @type {{ Datacenter: string, Failovers: number, Nodes: import("../model/types.js").Instance[] } | null}
-   */
-  let result = null;
+  /** The last result, with the version of the query that it belongs to. @type {{ result: Result, version: number } | null} */
+  let last = null;
+  const version = () => source.data?.[0].ModifyIndex;
   const run = () =>
     attempt(async () => {
-      result = (await ask(url`/v1/query/${id}/execute`)).data;
+      const asked = version();
+      last = { result: { ...(await ask(url`/v1/query/${id}/execute`)).data, at: Date.now() }, version: asked };
       page.redraw();
     }, "The query has run");
   return () =>
     whenEditable(draft, source, { up: UP(), title: "Query" }, ([query]) => {
       page.title = query.Name || "Query";
+      const result = last?.version === version() ? last?.result : null;
       return [
         pageHead({
           up: UP(),
@@ -136,6 +142,6 @@ async function forget(id, name) {
 }
 
 /** @param {Result} result */
-function resultInWords({ Nodes, Datacenter, Failovers }) {
-  return `${count(Nodes.length, "instance")} from ${Datacenter}${Failovers ? `, after ${count(Failovers, "failover")}` : ""}`;
+function resultInWords({ Nodes, Datacenter, Failovers, at }) {
+  return `${count(Nodes.length, "instance")} from ${Datacenter}${Failovers ? `, after ${count(Failovers, "failover")}` : ""}, at ${moment(at)}`;
 }

@@ -5,13 +5,15 @@
 
 import { h } from "../core/view.js";
 import { withEndingsOf } from "../model/value.js";
+import { notice } from "./notice.js";
 
 /**
  * @typedef {import("../core/view.js").Child} Child
  * @typedef {{ path: string, label: string, kind?: "text" | "number" | "tick" | "words" | "pairs" | "lines" | "service",
  *   hint?: string, placeholder?: string, required?: boolean }} Plain `words`: a list of texts; `lines`: one text of several lines;
  *   `pairs`: an object of texts, typed as `a=b`, or `a` for `a=a`
- * @typedef {{ path: string, label: string, kind: "choice", options: Record<string, string>, hint?: string }} Choice
+ * @typedef {{ path: string, label: string, kind: "choice", options: Record<string, string>, hint?: string,
+ *   usual?: string }} Choice `usual`: the value that means the same as none
  * @typedef {{ path: string, label: string, kind: "list" | "map", one: string, fields: Field[], hint?: string }} Several
  *   `map`: the things have names
  * @typedef {Plain | Choice | Several} Field
@@ -21,6 +23,8 @@ import { withEndingsOf } from "../model/value.js";
 
 /** Names of services to choose from, for fields of the kind `service`. */
 const NAMES = "known-services";
+/** The JSON types of the kinds of fields that hold more than one value. @type {Record<string, string>} */
+const TYPES = { words: "a list", list: "a list", pairs: "an object", map: "an object" };
 
 /**
  * @param {Field[]} fields
@@ -78,13 +82,13 @@ function fieldView(field, value, editOwner, of) {
       ? h(
           "select",
           {
-            value: found ?? "",
+            value: found === field.usual ? "" : (found ?? ""),
             "aria-label": label,
             onchange: (/** @type {any} */ event) => set(event.target.value),
           },
           // A value that this form does not know must not be lost by looking at it.
-          Object.entries({ ...(found && { [found]: found }), ...field.options }).map(([name, text]) =>
-            h("option", { key: name, value: name }, text),
+          Object.entries({ ...(found && found !== field.usual && { [found]: found }), ...field.options }).map(
+            ([name, text]) => h("option", { key: name, value: name }, text),
           ),
         )
       : h(field.kind === "lines" ? "textarea" : "input", {
@@ -118,6 +122,15 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
     });
   /** @param {number} number @param {(name: string, item: any) => [string, any]} by */
   const change = (number, by) => store((all) => all.map((entry, place) => (place === number ? by(...entry) : entry)));
+  const rename = (/** @type {number} */ number, /** @type {HTMLInputElement} */ input) =>
+    store((all) => {
+      const wanted = input.value.trim();
+      if (all.every(([name], place) => name !== wanted || place === number))
+        return all.with(number, [wanted, all[number][1]]);
+      notice(`The name ${wanted} is taken by another ${one}.`, { isBad: true });
+      input.value = all[number][0];
+      return all;
+    });
   const remove = (/** @type {number} */ number) => store((all) => all.toSpliced(number, 1));
   return h(
     "fieldset",
@@ -138,7 +151,7 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
               value: name,
               "aria-label": `Name of ${one} ${number + 1}`,
               autocomplete: "off",
-              onchange: (/** @type {any} */ event) => change(number, (_, kept) => [event.target.value.trim(), kept]),
+              onchange: (/** @type {any} */ event) => rename(number, event.target),
             }),
           ),
         fields.map((field) => fieldView(field, item, (by) => change(number, (key, old) => [key, by(old)]), of)),
@@ -158,6 +171,39 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
       `Add a ${one}`,
     ),
   );
+}
+
+/**
+ * Why a form cannot show this JSON value, or null if it can.
+ * @param {Field[]} fields @param {any} value @param {string} [owner] its path, for the message
+ * @returns {string | null}
+ */
+export function typeProblem(fields, value, owner = "") {
+  if (typeOf(value) !== "an object") return `${owner || "The JSON"} must be an object.`;
+  for (const field of fields) {
+    const problem = fieldProblem(field, value, owner);
+    if (problem) return problem;
+  }
+  return null;
+}
+
+/** @param {Field} field @param {any} value @param {string} owner @returns {string | null} */
+function fieldProblem(field, value, owner) {
+  const [name, ...rest] = field.path.split(".");
+  const [found, path] = [value[name], owner ? `${owner}.${name}` : name];
+  if (found === undefined || found === null) return null;
+  if (rest.length) return typeProblem([{ ...field, path: rest.join(".") }], found, path);
+  const wanted = TYPES[field.kind ?? ""] ?? "a single value";
+  if (typeOf(found) !== wanted) return `${path} must be ${wanted}.`;
+  if (!("fields" in field)) return null;
+  const problems = Object.entries(found).map(([key, item]) => typeProblem(field.fields, item ?? {}, `${path}.${key}`));
+  return problems.find(Boolean) ?? null;
+}
+
+/** @param {unknown} value */
+function typeOf(value) {
+  if (Array.isArray(value)) return "a list";
+  return typeof value === "object" ? "an object" : "a single value";
 }
 
 /** @param {string} one @param {object | undefined} taken */
