@@ -30,19 +30,21 @@ export const UNLESS_KEPT = "This can be undone only if the servers keep its valu
  * @param {import("../core/live.js").Live} entry the key as it is now
  */
 export function watchVersions(page, key, entry) {
-  const source = watchChanges(
-    page,
-    changesPath({ kind: "kv", key, values: true, newest: true, limit: VERSIONS_MAX }),
-    entry,
-  );
+  const pathOf = (before = 0) =>
+    changesPath({ kind: "kv", key, values: true, newest: true, limit: VERSIONS_MAX, before });
+  const latest = watchChanges(page, pathOf(), entry);
+  /** The page of versions that is shown. */
+  let source = latest;
+  const turnButton = (/** @type {string} */ label, /** @type {() => import("../core/live.js").Live} */ next) =>
+    h("button", { type: "button", key: label, onclick: () => ((source = next()), page.redraw()) }, label);
   // The journal may be ahead of the value that is shown, and against which a rollback is compared.
-  const all = () =>
-    withReplaced(source.data?.Changes ?? []).filter(
+  const all = (from = source) =>
+    withReplaced(from.data?.Changes ?? []).filter(
       (version) => version.Index <= (entry.data?.[0].ModifyIndex ?? Infinity),
     );
   return {
     /** Whether a rollback could bring back the present value. */
-    isKept: () => all().some((version) => version.Index === entry.data?.[0].ModifyIndex && version.HasValue),
+    isKept: () => all(latest).some((version) => version.Index === entry.data?.[0].ModifyIndex && version.HasValue),
     view: () => {
       const versions = all().toReversed();
       const hasEarlier = versions.some((version) => version.HasValue && version.Index !== entry.data?.[0].ModifyIndex);
@@ -56,10 +58,18 @@ export function watchVersions(page, key, entry) {
             { class: "lines" },
             versions.map((version) => versionLine(version, entry.data?.[0])),
           ),
+        (source !== latest || source.data?.More) &&
+          h(
+            "div",
+            { class: "actions" },
+            source.data?.More &&
+              turnButton("Earlier versions", () => page.watch(pathOf(source.data.Changes[0].Index), { every: 60_000 })),
+            source !== latest && turnButton("Latest versions", () => latest),
+          ),
         h(
           "p",
           { class: "soft" },
-          reachWords(source, !versions.length),
+          !source.data?.More && reachWords(source, !versions.length),
           versions.some((version) => version.Op === "set" && !version.HasValue) &&
             (may("key", key)
               ? [

@@ -7,7 +7,7 @@ import { may, mayWriteEntry } from "../model/rights.js";
 import { count, moment, number } from "../model/words.js";
 import { actionWord, actorView, detailsView, momentLink, subjectView, whatHappened } from "./change.js";
 import { timeView } from "./since.js";
-import { rollBackTree, undoEntry } from "./undo.js";
+import { commonFolder, undoEntry, undoKeys } from "./undo.js";
 
 /** @typedef {import("../model/journal.js").Row} Row */
 
@@ -43,7 +43,7 @@ export function commitsView(rows, { most = Infinity, marked, cut } = {}) {
               ? treeView(all, row.Index === cut)
               : [subjectView(row), ": ", whatHappened(row), " ", actorView(row), detailsView(row)],
           ),
-          undoButton(all, isTree),
+          undoButton(all),
         );
       }),
     )
@@ -52,7 +52,7 @@ export function commitsView(rows, { most = Infinity, marked, cut } = {}) {
 
 /** @param {Row[]} rows of one commit @param {boolean} isCut */
 function treeView(rows, isCut) {
-  const folder = commonFolder(rows);
+  const folder = isCut ? "" : commonFolder(rows);
   const words = new Set(rows.map(actionWord));
   return [
     folder && [h("a", { href: toKey(folder) }, folder), ": "],
@@ -68,25 +68,22 @@ function treeView(rows, isCut) {
   ];
 }
 
-/** The deepest folder that holds all these keys. @param {Row[]} rows */
-function commonFolder(rows) {
-  let folder = (rows[0].Key ?? "").replace(/[^/]*$/, "");
-  for (const { Key = "" } of rows) while (!Key.startsWith(folder)) folder = folder.replace(/[^/]*\/$/, "");
-  return folder;
+/** @param {Row[]} rows of one line */
+function mayUndo(rows) {
+  const [{ Kind, Key, Action, Type = "", Name = "" }] = rows;
+  if (Kind !== "kv") return Kind === "config" && mayWriteEntry(Type, Name);
+  if (rows.length > 1) return may("key", commonFolder(rows), "write-prefix");
+  return Action !== "lock" && Action !== "release" && may("key", Key);
 }
 
-/** A single key has its way back on its own page. @param {Row[]} rows of one line @param {boolean} isTree */
-function undoButton(rows, isTree) {
+/** @param {Row[]} rows of one line */
+function undoButton(rows) {
   const [row] = rows;
-  const folder = isTree ? commonFolder(rows) : "";
-  const isOffered = isTree
-    ? may("key", folder, "write-prefix")
-    : row.Kind === "config" && mayWriteEntry(row.Type ?? "", row.Name ?? "");
   return (
-    isOffered &&
+    mayUndo(rows) &&
     h(
       "button",
-      { type: "button", class: "plain", onclick: () => void (isTree ? rollBackTree(folder, row) : undoEntry(row)) },
+      { type: "button", class: "plain", onclick: () => void (row.Kind === "kv" ? undoKeys(row) : undoEntry(row)) },
       "Undo",
       h("span", { class: "unseen" }, ` the change of ${moment(row.at)}`),
     )

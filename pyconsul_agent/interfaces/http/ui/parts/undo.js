@@ -1,46 +1,138 @@
-/** The ways back: a tree of keys or a config entry as it was. Each shows what it will change, and changes only that. */
+/** The ways back: keys or a config entry as they were. Each shows what it will change, and changes only that. */
 
-import { ask, put, remove, url } from "../core/api.js";
+import { ask, put, Refusal, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
+import { toKey } from "../core/route.js";
 import { h } from "../core/view.js";
 import { contentOf } from "../model/content.js";
 import { readCurrent } from "../model/current.js";
 import { CHANGES, changesPath } from "../model/journal.js";
+import { mayNow } from "../model/rights.js";
 import { count, listed, moment, number, sentence } from "../model/words.js";
 import { confirmed } from "./dialog.js";
 import { diffView } from "./diff.js";
+import { storeEntry } from "./entry-write.js";
 import { notice } from "./notice.js";
 
 /**
  * @typedef {import("../model/journal.js").Row} Row
  * @typedef {import("../model/types.js").ConfigEntry} ConfigEntry
  * @typedef {import("../model/types.js").Rollback} Rollback
+ * @typedef {{ row: Row, size: number, key: string, isWhole: boolean }} Commit `key` is set if it has only one; whole: the
+ *   token surely sees all of its keys
+ * @typedef {{ prefix: string, isOneKey: boolean }} Scope what a rollback covers
  */
 
 const KEYS_MAX = 200;
+/** @type {Rollback} */
+const NO_PLAN = { Index: 0, Done: false, Reason: "", Steps: [], Locked: [], Missing: [], Skipped: [], Rewound: [] };
 const STEPS = { create: "brought back", update: "set back", delete: "deleted" };
 
-/** Makes the keys under a prefix what they were before a commit. @param {string} prefix @param {Row} row of that commit */
-export async function rollBackTree(prefix, { Index, at }) {
+/** The deepest folder that holds all these keys. @param {{ Key?: string }[]} rows */
+export function commonFolder(rows) {
+  let folder = (rows[0].Key ?? "").replace(/[^/]*$/, "");
+  for (const { Key = "" } of rows) while (!Key.startsWith(folder)) folder = folder.replace(/[^/]*\/$/, "");
+  return folder;
+}
+
+/** Undoes a commit of keys. A list may have only some of its rows, so the journal is asked for all. @param {Row} row */
+export async function undoKeys(row) {
+  const path = changesPath({ kind: "kv", index: row.Index - 1, before: row.Index + 1, limit: 1 });
+  /** @type {import("../model/types.js").Change[]} */
+  const changes = (await ask(path, { isForWrite: true })).data.Changes ?? [];
+  if (!changes.length) throw new Refusal("refused", "The journal no longer has this change.");
+  const key = changes.length === 1 ? (changes[0].Key ?? "") : "";
+  /** @type {Commit} */
+  const commit = { row, size: changes.length, key, isWhole: await mayNow("key", "", "write-prefix") };
+  /** @type {Scope | undefined} */
+  let scope = { prefix: key || commonFolder(changes), isOneKey: Boolean(key) };
+  while (scope) scope = await rollBack(commit, scope);
+}
+
+/**
+ * Shows the plan that makes some keys what they were before a commit, and carries it out.
+ * @param {Commit} commit @param {Scope} scope
+ * @returns {Promise<Scope | undefined>} another scope, if the person chose one instead
+ */
+async function rollBack(commit, { prefix, isOneKey }) {
+  const { Index, at } = commit.row;
   const path = `${CHANGES}/rollback?${new URLSearchParams({ prefix, index: String(Index - 1) })}`;
-  /** @type {Rollback} */
-  const plan = (await ask(`${path}&dry-run`, { method: "PUT" })).data;
+  const plan = await planOf(path, prefix, isOneKey);
   const name = prefix || "the whole store";
   const isPossible = !plan.Reason && plan.Steps.length > 0;
   const isRewind = isPossible && plan.Rewound.length > 0;
+  /** @type {Scope | undefined} */
+  let chosen;
   const isSure = await confirmed({
     title: plan.Reason ? `Cannot roll ${name} back` : `Roll ${name} back to before ${moment(at)}?`,
-    text: planView(plan),
+    text: [
+      commitView(commit),
+      planView(plan),
+      commit.key && foldersView(commit.key, prefix, (other) => (chosen = other)),
+    ],
     action: isPossible ? `Roll back ${count(plan.Steps.length, "key")}` : "",
     isReview: !isRewind && plan.Steps.every((step) => step.Action === "create"),
     // The page chose the prefix, so the user has not yet named the program's state.
     typed: isRewind ? prefix : "",
   });
-  if (!isSure) return;
-  /** @type {Rollback} */
-  const { Done, Reason } = await put(`${path}&cas=${plan.Index}`);
-  notice(Done ? `Rolled back: ${name}` : sentence(`Nothing was rolled back: ${Reason}`), { isBad: !Done });
+  if (!isSure) return chosen;
+  report(await put(`${path}&cas=${plan.Index}`), name);
   refresh(CHANGES);
+  return undefined;
+}
+
+/** The servers' plan. Its `Reason` says why it is not possible. @param {string} path @param {string} prefix @param {boolean} isOneKey @returns {Promise<Rollback>} */
+async function planOf(path, prefix, isOneKey) {
+  const refusal = (/** @type {string} */ Reason) => ({ ...NO_PLAN, Reason });
+  try {
+    /** @type {Rollback} */
+    const plan = (await ask(`${path}&dry-run`, { method: "PUT" })).data;
+    // The servers roll back by prefix, and the prefix app/db also covers app/db-host.
+    const hasOthers =
+      isOneKey && [...plan.Steps.map((step) => step.Key), ...plan.Missing].some((key) => key !== prefix);
+    return hasOthers ? refusal("other keys that begin with this name have changed too: use the key's versions") : plan;
+  } catch (error) {
+    if (!(error instanceof Refusal) || error.trouble !== "denied" || error.isOfUnknownToken) throw error;
+    return refusal(`your token may not write all keys ${prefix ? `that begin with ${prefix}` : "of the store"}`);
+  }
+}
+
+/** @param {Commit} commit */
+function commitView({ size, key, isWhole }) {
+  return h(
+    "p",
+    null,
+    key
+      ? ["This commit changed ", h("a", { href: toKey(key, key.endsWith("/") ? "" : "/edit") }, key)]
+      : `This commit changed ${count(size, "key")}`,
+    isWhole ? "." : ". Any keys that your token may not read are neither counted nor rolled back.",
+  );
+}
+
+/**
+ * An import writes each key in a commit of its own, so it is undone from its first key, together with a folder.
+ * @param {string} key @param {string} shown the present prefix @param {(scope: Scope) => void} choose
+ */
+function foldersView(key, shown, choose) {
+  const folders = ["", ...[...key.matchAll(/\//g)].map(({ index }) => key.slice(0, index + 1))].reverse();
+  const button = (/** @type {string} */ prefix) => {
+    const onclick = (/** @type {any} */ event) => {
+      choose({ prefix, isOneKey: false });
+      event.target.closest("dialog").close();
+    };
+    return h("button", { type: "button", onclick }, prefix || "the whole store");
+  };
+  return [
+    h("p", { class: "soft" }, "If an import began with this key, preview the rollback of all changes since then in:"),
+    h("div", { class: "actions folders" }, folders.filter((prefix) => prefix !== shown || prefix === key).map(button)),
+  ];
+}
+
+/** @param {Rollback} result @param {string} name */
+function report({ Done, Reason, Steps, Locked, Skipped }, name) {
+  if (!Done) return notice(sentence(`Nothing was rolled back: ${Reason}`), { isBad: true });
+  const spared = Locked.length + Skipped.length ? ". Locks and runtime state were not changed" : "";
+  notice(`Rolled back: ${name} (${count(Steps.length, "key")})${spared}`);
 }
 
 /** @param {Rollback} plan */
@@ -115,8 +207,9 @@ export async function undoEntry({ Type = "", Name = "", Index, Action, at }) {
     isReview: Boolean(earlier),
   });
   if (!isSure) return;
-  const cas = `?cas=${present?.ModifyIndex ?? 0}`;
-  const isDone = await (earlier ? put(`/v1/config${cas}`, contentOf(earlier)) : remove(address + cas));
+  const isDone = await (earlier
+    ? storeEntry(contentOf(earlier), present)
+    : remove(`${address}?cas=${present?.ModifyIndex ?? 0}`));
   notice(
     isDone ? `Restored: the ${Type} of ${Name}` : "It was just changed by another client, so it was not restored.",
     {
