@@ -1,11 +1,12 @@
-/** Finds instances by address, port or tag. The agent leaves out those that the token may not read. */
+/** Finds instances by address, port, tag or ID. The agent leaves out those that the token may not read. */
 
 /**
  * @typedef {import("./types.js").NodeDump} NodeDump
- * @typedef {{ node: string, service: import("./types.js").Service, address: string, terms: string[] }} Entry
+ * @typedef {{ node: string, service: import("./types.js").Service, address: string, terms: string[],
+ *   checks: import("./types.js").Check[] }} Entry `checks` are all of its node's
  */
 
-/** All nodes with their instances. It is large, so it is requested only for a search that needs it. */
+/** All nodes with their instances. It is large, so it is requested last, unless a search looks like it needs it. */
 export const NODE_DUMP = "/v1/internal/ui/nodes";
 
 /** @param {string} search */
@@ -24,7 +25,13 @@ export function searchEntries(nodes, addressOf) {
     Node.Services.map((Service) => {
       const address = addressOf({ Node, Service });
       const terms = [address, Service.Address || Node.Address, String(Service.Port || ""), ...(Service.Tags ?? [])];
-      return { node: Node.Node, service: Service, address, terms: terms.map((term) => term.toLowerCase()) };
+      return {
+        node: Node.Node,
+        service: Service,
+        address,
+        checks: Node.Checks,
+        terms: terms.map((term) => term.toLowerCase()),
+      };
     }),
   );
 }
@@ -38,10 +45,13 @@ export function findInstances(entries, search) {
   const exact = [];
   const others = [];
   for (const entry of entries) {
-    const rest = words.filter((word) => !entry.terms.some((term) => term.includes(word)));
+    const [name, id] = [entry.service.Service.toLowerCase(), entry.service.ID.toLowerCase()];
+    // Most IDs contain their service's name.
+    const isInID = (/** @type {string} */ word) => id.includes(word) && !name.includes(word);
+    const rest = words.filter((word) => !isInID(word) && !entry.terms.some((term) => term.includes(word)));
     if (rest.length === words.length) continue;
-    if (!rest.every((word) => entry.service.Service.toLowerCase().includes(word))) continue;
-    if (words.some((word) => entry.terms.includes(word))) exact.push(entry);
+    if (!rest.every((word) => name.includes(word))) continue;
+    if (words.some((word) => word === id || entry.terms.includes(word))) exact.push(entry);
     else others.push(entry);
   }
   return [...exact, ...others];

@@ -1,19 +1,25 @@
 /** Ctrl K: type a few letters of any service, instance, node, key or page, and be there. */
 
 import { ask, Refusal } from "../core/api.js";
+import { onDoubt, whyOld } from "../core/freshness.js";
+import { live } from "../core/live.js";
 import { go, to, toKey } from "../core/route.js";
 import { settings } from "../core/settings.js";
 import { h } from "../core/view.js";
 import { matcher, NODES, SERVICES } from "../model/catalog.js";
+import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
 import { findInstances, mayMeanInstance, NODE_DUMP, searchEntries } from "../model/instance-search.js";
 import { ALL } from "../model/key-tree.js";
+import { listed, shortID } from "../model/words.js";
+import { instanceWord } from "./check.js";
 import { openDialog } from "./dialog.js";
 import { addressOf } from "./instance.js";
 
-/** @typedef {{ name: string, kind: string, href: string, text: string }} Target */
+/** @typedef {{ name: string, kind: string, href: string, text: string, detail?: import("../core/view.js").Child }} Target */
 /** @typedef {{ names: string[], texts: string[] }} Keys `texts` are the names as the search compares them */
 
 const SHOWN_MAX = 50;
+const TAGS_MAX = 3;
 const PAGES = {
   overview: "Overview",
   services: "Services",
@@ -40,48 +46,95 @@ export function listenForPalette() {
   });
 }
 
-export async function openPalette() {
-  const state = { search: "", at: 0 };
-  const pages = Object.entries(PAGES).map(([path, name]) => target(name, "page", to(...path.split("/"))));
+/** What one search has read. Each list is requested once, when it is first needed. */
+class Lists {
   /** @type {Target[] | undefined} */
-  let targets;
+  targets;
   /** @type {Keys | undefined} */
-  let keys;
-  /** @type {Promise<void> | undefined} */
-  let targetsRequest;
-  /** @type {Promise<void> | undefined} */
-  let keysRequest;
-  /** @type {string[]} */
-  let tags = [];
+  keys;
   /** @type {import("../model/instance-search.js").Entry[] | undefined} */
-  let instances;
-  /** @type {Promise<void> | undefined} */
-  let instancesRequest;
+  instances;
+  /** In lowercase. @type {string[]} */
+  tags = [];
+  /** The errors of the lists that could not be read, by their names. @type {Map<string, Refusal>} */
+  failures = new Map();
+  pages = Object.entries(PAGES).map(([path, name]) => target(name, "page", to(...path.split("/"))));
+  /** @type {Set<string>} */
+  #requested = new Set();
+
+  get isComplete() {
+    return Boolean(this.targets && this.keys && this.instances);
+  }
+
+  /** @param {string} search @param {() => void} onNews */
+  request(search, onNews) {
+    const once = (/** @type {string} */ name, /** @type {() => Promise<void>} */ read) => {
+      if (!this.#requested.has(name)) void read().then(onNews);
+      this.#requested.add(name);
+    };
+    once("targets", () => this.#readTargets());
+    if (!search) return;
+    once("keys", async () => {
+      const names = await this.#rows("keys", ALL);
+      this.keys = { names, texts: names.map((name) => name.toLowerCase()) };
+    });
+    // A host name or an ID looks like any other text, so every search needs the instances in the end.
+    if (mayMeanInstance(search, this.tags) || (this.targets && this.keys))
+      once("instances", async () => {
+        this.instances = searchEntries(await this.#rows("instances", NODE_DUMP), addressOf);
+      });
+  }
+
+  async #readTargets() {
+    const [services, nodes] = await Promise.all([this.#rows("services", SERVICES), this.#rows("nodes", NODES)]);
+    this.targets = [
+      ...this.pages,
+      ...services.map((service) => target(service.Name, "service", to("services", service.Name, "instances"))),
+      ...nodes.map((node) => target(node.Node, "node", to("nodes", node.Node, "health-checks"))),
+    ];
+    this.tags = [...new Set(services.flatMap((service) => service.Tags ?? []))].map((tag) => tag.toLowerCase());
+  }
+
+  /** @param {string} name @param {string} path @returns {Promise<any[]>} */
+  async #rows(name, path) {
+    try {
+      return (await ask(path)).data;
+    } catch (error) {
+      if (!(error instanceof Refusal)) throw error;
+      if (error.trouble !== "missing") this.failures.set(name, error);
+      return [];
+    }
+  }
+}
+
+/** Says what could not be searched, and claims that nothing matches only after it has looked. @param {Lists} lists @param {string} search @param {boolean} hasMatches */
+function statusOf({ failures, isComplete }, search, hasMatches) {
+  const [error] = failures.values();
+  if (error) return `Could not search ${listed([...failures.keys()].sort())}: ${error.message}`;
+  if (whyOld()) return `${whyOld()} The results may be old or incomplete.`;
+  if (hasMatches) return "";
+  return isComplete ? `Nothing matches “${search}”.` : "Searching …";
+}
+
+export async function openPalette() {
+  /** `isEntered`: Enter was pressed before there was a result. */
+  const state = { search: "", at: 0, isEntered: false };
+  const lists = new Lists();
+  let redrawOpen = () => {};
+  const stop = onDoubt(() => redrawOpen());
   const chosen = await openDialog((/** @type {(result?: string) => void} */ close, redraw) => {
     const search = state.search.trim();
-    targetsRequest ??= everything(pages).then((all) => {
-      ({ targets, tags } = all);
-      redraw();
-    });
-    if (search)
-      keysRequest ??= rows(ALL).then((names) => {
-        keys = { names, texts: names.map((name) => name.toLowerCase()) };
-        redraw();
-      });
-    const found = find(targets ?? pages, keys, search);
-    // A host name looks like any other text, so a search without a result also needs the instances.
-    if (search && (mayMeanInstance(search, tags) || (targets && keys && !found.length)))
-      instancesRequest ??= rows(NODE_DUMP).then((nodes) => {
-        instances = searchEntries(nodes, addressOf);
-        redraw();
-      });
-    const matches = findInstances(instances ?? [], search);
-    found.push(...matches.slice(0, SHOWN_MAX).map(instanceTarget));
-    const absence = targets && keys && instances ? `Nothing matches “${search}”.` : "Searching …";
-    const status = found.length ? "" : absence;
-    // A deleted key still has a page, and a token may read a key that it may not list.
-    if (search.includes("/") && !found.some(({ name }) => name === search))
+    redrawOpen = redraw;
+    lists.request(search, () => redrawOpen());
+    const found = find(lists.targets ?? lists.pages, lists.keys, search);
+    const matches = findInstances(lists.instances ?? [], search).slice(0, SHOWN_MAX);
+    found.push(...matches.map((entry) => instanceTarget(entry, search)));
+    const status = statusOf(lists, search, found.length > 0);
+    // A deleted key still has a page, and a token may read a key that it may not list. A tag may have a slash too, so
+    // this is not the only offer until everything was searched.
+    if (search.includes("/") && (found.length || lists.isComplete) && !found.some(({ name }) => name === search))
       found.push(keyTarget(search, "open as a key"));
+    if (state.isEntered && found.length && !lists.failures.size) close(found[0].href);
     state.at = Math.max(0, Math.min(state.at, found.length - 1));
     return [
       h("h2", { id: "dialog-title", class: "unseen" }, "Go to"),
@@ -96,10 +149,14 @@ export async function openPalette() {
         autofocus: true,
         autocomplete: "off",
         spellcheck: "false",
-        oninput: (/** @type {any} */ event) => (Object.assign(state, { search: event.target.value, at: 0 }), redraw()),
+        oninput: (/** @type {any} */ event) => (
+          Object.assign(state, { search: event.target.value, at: 0, isEntered: false }),
+          redraw()
+        ),
         onkeydown: (/** @type {KeyboardEvent} */ event) => {
           const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
           if (event.key === "Enter" && found[state.at]) return close(found[state.at].href);
+          if (event.key === "Enter") state.isEntered = true;
           if (!step) return;
           event.preventDefault();
           state.at += step;
@@ -121,13 +178,15 @@ export async function openPalette() {
               "aria-selected": number === state.at ? "true" : "false",
               onclick: () => close(place.href),
             },
-            h("b", null, place.name),
+            h("div", null, h("b", null, place.name), place.detail && h("small", null, place.detail)),
             h("span", null, place.kind),
           ),
         ),
       ),
     ];
   }, "palette");
+  stop();
+  redrawOpen = () => {};
   if (chosen) go(chosen);
 }
 
@@ -162,32 +221,18 @@ function keyTarget(key, kind = "key") {
   return target(key, kind, key.endsWith("/") ? toKey(key) : toKey(key, "/edit"));
 }
 
-/** @param {import("../model/instance-search.js").Entry} entry */
-function instanceTarget({ node, service, address }) {
+/** @param {import("../model/instance-search.js").Entry} entry @param {string} search @returns {Target} */
+function instanceTarget({ node, service, address, checks }, search) {
   const href = to("services", service.Service, "instances", node, service.ID, "health-checks");
-  return target(`${service.Service} at ${address}`, `instance on ${node}`, href);
-}
-
-/** @param {Target[]} pages @returns {Promise<{ targets: Target[], tags: string[] }>} */
-async function everything(pages) {
-  const [services, nodes] = await Promise.all([rows(SERVICES), rows(NODES)]);
-  const targets = [
-    ...pages,
-    ...services.map((service) => target(service.Name, "service", to("services", service.Name, "instances"))),
-    ...nodes.map((node) => target(node.Node, "node", to("nodes", node.Node, "health-checks"))),
+  const own = checks.filter((check) => !check.ServiceID || check.ServiceID === service.ID);
+  const words = search.toLowerCase().split(/\s+/);
+  const isSought = (/** @type {string} */ tag) => Number(words.some((word) => tag.toLowerCase().includes(word)));
+  const tags = (service.Tags ?? []).toSorted((one, other) => isSought(other) - isSought(one)).slice(0, TAGS_MAX);
+  const detail = [
+    !whyOld() && [instanceWord(withSidecar(fleetOf(live(SUMMARY)), node, service, own)), " · "],
+    [shortID(service.ID), ...tags].join(" · "),
   ];
-  const tags = new Set(services.flatMap((service) => service.Tags ?? []));
-  return { targets, tags: [...tags].map((tag) => tag.toLowerCase()) };
-}
-
-/** @param {string} path @returns {Promise<any[]>} */
-async function rows(path) {
-  try {
-    return (await ask(path)).data;
-  } catch (error) {
-    if (error instanceof Refusal) return [];
-    throw error;
-  }
+  return { ...target(`${service.Service} at ${address}`, `instance on ${node}`, href), detail };
 }
 
 /** @param {string} name @param {string} kind @param {string} href @returns {Target} */
