@@ -120,3 +120,29 @@ browse("an enrolled server's overview shows the age of its newest backup", async
   await section.getByText("10 min old, on this server").waitFor();
   await section.getByText("Not set up").first().waitFor();
 });
+
+browse("an overview with failing backups names no newest backup", async (page) => {
+  const Gauges = [{ Name: "consul.backup.age_seconds", Value: 60 }];
+  const failing = { Kind: "backup-failing", Node: "founder", Severity: "warning", Summary: "No backup.", Action: "" };
+  await page.route("**/v1/agent/metrics*", (route) => route.fulfill({ json: { Gauges } }));
+  await page.route("**/v1/status/diagnosis*", (route) => route.fulfill({ json: { Servers: [], Findings: [failing] } }));
+  await page.goto(pyconsul("ui"));
+  await page.getByRole("region", { name: "Backups and alerts" }).getByText("Backups are failing").waitFor();
+});
+
+browse("the serving machine is removed elsewhere, and a phone shows a long name on one line", async (page) => {
+  await page.route("**/v1/operator/enrollment/machines*", async (route) => {
+    const response = await route.fetch();
+    const text = (await response.text()).replace('"joiner"', '"autoscaled-worker-17", "RetireAfter": 600');
+    await route.fulfill({ response, body: text });
+  });
+  await page.goto(pyconsul("ui"));
+  await page.getByRole("link", { name: "Machines" }).click();
+  await page.getByRole("button", { name: "Remove founder" }).click();
+  await page.getByText("Remove it in the web interface of another machine.").waitFor();
+  await page.getByRole("button", { name: "Close" }).click();
+  await page.setViewportSize(PHONE.viewport);
+  const name = page.locator("th", { hasText: "autoscaled-worker-17" });
+  assert.ok((await name.boundingBox()).width > PHONE.viewport.width * 0.8);
+  assert.ok(await page.evaluate(() => document.documentElement.scrollWidth <= innerWidth));
+});

@@ -222,7 +222,8 @@ const METHOD_HEAD = [
     path: "TokenLocality",
     label: "Tokens are valid in",
     kind: "choice",
-    options: { "": "this datacenter", local: "this datacenter", global: "every datacenter" },
+    options: { "": "this datacenter", global: "every datacenter" },
+    usual: "local",
   },
 ];
 

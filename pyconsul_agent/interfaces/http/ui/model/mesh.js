@@ -38,7 +38,9 @@ export function watchMesh(page, name, summary, intentions) {
   function verdictOf(source, destination, row) {
     const found = decidedBy(source, destination, intentions.data ?? []);
     if (found && needsJWT(found)) return "partly";
-    if (row) return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
+    // A row without a source is only another spelling of a neighbor, for which the servers made no decision.
+    if (row && row.Source !== "")
+      return row.Intention.HasPermissions ? "partly" : row.Intention.Allowed ? "allowed" : "denied";
     if (!found) return isDeniedByDefault(fleetOf(summary), intentions) ? "denied" : "unknown";
     return found.Permissions?.length ? "partly" : found.Action === "deny" ? "denied" : "allowed";
   }
@@ -59,7 +61,14 @@ export function watchMesh(page, name, summary, intentions) {
     const fleet = fleetOf(summary);
     const service = fleet.byName.get(other);
     const note = service ? "" : fleet.seesAll ? "no instances" : "hidden, or no instances";
-    return { key: other, name: other, service, note, verdict, isAbsent: !service && fleet.seesAll };
+    return {
+      key: other.toLowerCase(),
+      name: service?.name ?? other,
+      service,
+      note,
+      verdict,
+      isAbsent: !service && fleet.seesAll,
+    };
   }
 
   /** @param {Row[]} rows @returns {Neighbor[]} */
@@ -86,7 +95,10 @@ export function watchMesh(page, name, summary, intentions) {
           verdict: upstream.Type === "service" ? verdict : "unknown",
         };
       }),
-      ...rows.map((row) => ({ ...local(row.Name, verdictOf(name, row.Name, row)), isPossible: isPossible(row) })),
+      ...decidedLast(rows).map((row) => ({
+        ...local(row.Name, verdictOf(name, row.Name, row)),
+        isPossible: isPossible(row),
+      })),
     ];
   }
 
@@ -97,7 +109,10 @@ export function watchMesh(page, name, summary, intentions) {
     );
     return [
       ...callers.map((caller) => local(caller.name, verdictOf(caller.name, name, undefined))),
-      ...rows.map((row) => ({ ...local(row.Name, verdictOf(row.Name, name, row)), isPossible: isPossible(row) })),
+      ...decidedLast(rows).map((row) => ({
+        ...local(row.Name, verdictOf(row.Name, name, row)),
+        isPossible: isPossible(row),
+      })),
     ];
   }
 
@@ -127,6 +142,11 @@ export function watchMesh(page, name, summary, intentions) {
 /** @param {Row} row */
 function isPossible({ Source }) {
   return Source === "default-allow" || Source === "wildcard-intention";
+}
+
+/** @param {Row[]} rows */
+function decidedLast(rows) {
+  return rows.toSorted((one, other) => Number(Boolean(one.Source)) - Number(Boolean(other.Source)));
 }
 
 /** Of two with one key the later counts. @param {Neighbor[]} all */

@@ -59,7 +59,11 @@ export function checkView(check, journal, { isOfSidecar = false, runs } = {}) {
       isOfSidecar && h("span", { class: "tag" }, "sidecar"),
       isUnknown ? unknownWord() : healthWord(health),
       health !== "passing" && sinceView(journal.since(check)),
-      h("small", null, [check.Type, check.Interval && `every ${check.Interval}`].filter(Boolean).join(", ")),
+      h(
+        "small",
+        null,
+        [check.Type, check.Interval && check.Interval !== "0s" && `every ${check.Interval}`].filter(Boolean).join(", "),
+      ),
     ),
     definitionView(check),
     runs?.checkView(check),

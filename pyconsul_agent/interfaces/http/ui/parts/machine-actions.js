@@ -122,8 +122,13 @@ export async function retire(name) {
     await change("POST", "retirement", name, `Retired ${name}`);
 }
 
-/** Shows what the servers would do, and asks for the name. @param {string} name */
-export async function remove(name) {
+/** Shows what the servers would do, and asks for the name. @param {string} name @param {string} [serving] the machine that serves this page */
+export async function remove(name, serving) {
+  if (name.toLowerCase() === serving?.toLowerCase()) {
+    const text =
+      "It serves this page, and would stop before the removal is complete. Remove it in the web interface of another machine.";
+    return void (await confirmed({ title: `${name} cannot be removed here`, text: h("p", null, text), action: "" }));
+  }
   const plan = await post("removal-plan", { Subject: name });
   if (!plan) return;
   const isServer = plan.Role === "server";
