@@ -131,7 +131,10 @@ measured("5,000 services do not stop the page while one searches and scrolls", a
     await page.goto(`${agent}/ui/dc1/services`);
     await page.locator(".rows .row").first().waitFor();
     await page.getByRole("searchbox").pressSequentially("service-49", { delay: 30 });
+    await page.getByText("111 services", { exact: true }).waitFor();
     await page.getByRole("searchbox").fill("");
+    // Services that earlier tests left missing are counted too.
+    await page.getByText(/^5,0\d\d services$/).waitFor();
     await page.keyboard.press("ArrowDown");
     await page.keyboard.press("End");
     await page.waitForFunction(() => document.activeElement.textContent.startsWith("service-") && scrollY > 100_000);
