@@ -245,6 +245,14 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     def write(self, data: bytes | bytearray | memoryview) -> None:
         if not data or self._is_closing or not self._open or self._lower_transport is None:
             return
+        self._lower_transport.write(self._encrypt(data))
+
+    def write_with_eof(self, data: bytes) -> None:
+        """Write `data` and half-close, in one write to the connection below, so that both arrive together."""
+        if self._open and not self._is_closing:
+            self._send_close_notify(preceding_records=self._encrypt(data))
+
+    def _encrypt(self, data: bytes | bytearray | memoryview) -> bytes:
         # The BIO keeps the largest size that it ever had, for as long as the connection lasts. So it gets only one
         # record at a time. Otherwise each idle watcher would hold the memory of its largest response.
         records = []
@@ -253,7 +261,7 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
             written_bytes = self.tls.write(unwritten_data[:READ_BYTES])
             unwritten_data = unwritten_data[written_bytes:]
             records.append(self._outgoing_bio.read())
-        self._lower_transport.write(b"".join(records))
+        return b"".join(records)
 
     def write_eof(self) -> None:
         """Half-close the connection. The peer can continue to send."""
@@ -263,10 +271,11 @@ class TLSLayer(asyncio.Protocol, asyncio.Transport):
     def can_write_eof(self) -> bool:
         return True
 
-    def _send_close_notify(self) -> None:
+    def _send_close_notify(self, preceding_records: bytes = b"") -> None:
         with contextlib.suppress(ssl.SSLError):  # unwrap would wait for the peer's close_notify
             self.tls.unwrap()
-        self._flush()
+        if (records := preceding_records + self._outgoing_bio.read()) and self._lower_transport is not None:
+            self._lower_transport.write(records)
 
     def close(self) -> None:
         if self._is_closing:

@@ -14,6 +14,7 @@ from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.tls_stream import TLSLayer
 from pyconsul_agent.errors import ConnectionLost, ConsulError, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import close_writer
@@ -114,7 +115,13 @@ async def call(
 async def _send(
     writer: asyncio.StreamWriter, request: SnapshotRequest, archive: Archive, failures: list[ConsulError]
 ) -> None:
-    writer.write(msgpack.encode(request))
+    head = msgpack.encode(request)
+    if request.op == SAVE and isinstance(writer.transport, TLSLayer):
+        # In TLS, a half-close is data, and Consul reads no more once it has the head. If the half-close arrived later,
+        # Consul would close a socket with unread data. That resets the connection, and drops the end of the archive.
+        writer.transport.write_with_eof(head)
+        return
+    writer.write(head)
     try:
         if request.op != SAVE:
             async for chunk in archive:

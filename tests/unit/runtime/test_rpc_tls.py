@@ -6,17 +6,21 @@ The answers in the tables were recorded from Consul 1.10.11 (conformance/golden/
 import asyncio
 import contextlib
 import ssl
+from unittest.mock import patch
 
 import pytest
 
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import DialError
+from pyconsul_agent.runtime.rpc import snapshots
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.requests import RPCLimits
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
-from pyconsul_agent.wire import netrpc
+from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
+from pyconsul_agent.structs.snapshot import SAVE, empty_archive
+from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.memory_net import run
 from tests.unit.runtime.rpc_tls_support import OK, SERVER_ADDRESS, VERIFYING_TLS, make_agent_tls, query_leader, world
@@ -258,6 +262,36 @@ def test_all_rpc_port_protocols_use_tls():
                 writer.write_eof()
                 assert await reader.read() == b"x" * 300_000
                 writer.close()
+
+    run(main())
+
+
+def test_request_to_save_a_snapshot_is_sent_in_one_piece_with_its_half_close():
+    """Consul reads only the request. A half-close that comes later stays unread, so Consul's close becomes a reset."""
+    request = SnapshotRequest(datacenter="dc1", op=SAVE)
+    pieces = []
+    open_connection = ServerDialer.open
+
+    async def serve(reader, writer, peer):
+        assert await reader.read() == msgpack.encode(request)
+        writer.write(msgpack.encode(SnapshotResponse()) + b"archive")
+        await writer.drain()
+
+    async def open_and_record(*arguments, **options):
+        reader, writer = await open_connection(*arguments, **options)
+        socket = writer.transport._lower_transport
+        write = socket.write
+        socket.write = lambda data: (pieces.append(data), write(data))
+        return reader, writer
+
+    async def main():
+        async with world(VERIFYING_TLS, snapshot=serve) as harness:
+            dialer = ServerDialer(harness.net, tls=VERIFYING_TLS, datacenter="dc1")
+            with patch.object(ServerDialer, "open", open_and_record):
+                answer = await snapshots.call(dialer, harness.log, SERVER_ADDRESS, request, empty_archive())
+            assert len(pieces) == 1
+            assert b"".join([chunk async for chunk in answer.archive]) == b"archive"
+            await answer.archive.aclose()
 
     run(main())
 
