@@ -78,6 +78,14 @@ withDatabase(
   reader.SecretID,
 );
 
+withDatabase("a verdict that the waiting summary lacks is shown with the next list of problems", async (page) => {
+  const blocking = /health-summary.*index=/;
+  await page.route(blocking, () => {});
+  await Promise.all([page.waitForRequest(blocking), visit(page, "overview", secured)]);
+  await report("pg3", "critical");
+  await lineOf(page, "Service pg has no healthy instance with the role primary.").waitFor();
+});
+
 withDatabase("draining the only primary warns, and the overview then says so", async (page) => {
   const Service = { ID: "pg-pool", Service: "pg" };
   await manage("catalog/register", "PUT", { Node: "pg1", Address: "10.0.0.9", Service });

@@ -10,7 +10,7 @@ import { draw, h } from "./core/view.js";
 import { forgetActors, onActors } from "./model/actors.js";
 import { forgetDrafts } from "./model/draft.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
-import { watchProblems } from "./model/problems.js";
+import { keepRolesCurrent, watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
 import { mayCloseDialogs } from "./parts/dialog.js";
 import { loginByCode, onLogin } from "./parts/login.js";
@@ -47,6 +47,7 @@ function startFrame() {
   const self = watchLogin(made);
   watchFreshness(made);
   watchProblems(made, redrawAll);
+  keepRolesCurrent(made, summary);
   const about = () => ({
     datacenters: datacenters.data ?? [],
     troubled: { services: fleetOf(summary).troubled.length, nodes: fleetOf(summary).troubledNodes },

@@ -43,9 +43,27 @@ export function knownProblems() {
  * @param {Problem[]} polled @param {import("./types.js").HealthSummary} summary
  */
 export function withRoleProblems(polled, { WithRoles = [], RoleProblems = [] }) {
-  const isReplaced = (/** @type {Problem} */ { Kind, Name, HasChecks }) =>
-    Kind === "service" && !HasChecks && WithRoles.includes(Name.toLowerCase());
-  return [...polled.filter((problem) => !isReplaced(problem)), ...RoleProblems];
+  return [...polled.filter((problem) => !isOfRoles(problem, WithRoles)), ...RoleProblems];
+}
+
+/** @param {Problem} problem @param {string[]} withRoles the lowercase names of services */
+function isOfRoles({ Kind, Name, HasChecks }, withRoles) {
+  return Kind === "service" && !HasChecks && withRoles.includes(Name.toLowerCase());
+}
+
+/**
+ * A verdict can change without a new index, as when a process's time to start ends, and that wakes no blocking query.
+ * So the summary is read again when the polled verdicts change and differ from its own.
+ * @param {import("../core/page.js").Page} page @param {import("../core/live.js").Live} summary
+ */
+export function keepRolesCurrent(page, summary) {
+  const sentences = (/** @type {Problem[]} */ problems) =>
+    String(problems.flatMap(({ Severity, Summary }) => (Severity === "maintenance" ? [] : Summary)).sort());
+  watchProblems(page, () => {
+    const { WithRoles = [], RoleProblems = [] } = summary.data ?? {};
+    const polled = knownProblems().filter((problem) => isOfRoles(problem, WithRoles));
+    if (sentences(polled) !== sentences(RoleProblems)) summary.refresh();
+  });
 }
 
 /** The services with a problem that no failing check shows, by name. @param {Problem[]} problems */
