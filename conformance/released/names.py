@@ -1,12 +1,11 @@
 """The list of released routes, flags, configuration keys, fields and metrics.
 
-`python -m conformance.released.names VERSION` adds the names that are new in today's reference pages.
+`python -m conformance.released.names` adds the names that are new in today's reference pages.
 """
 
 from __future__ import annotations
 
 import re
-import sys
 from pathlib import Path
 
 LISTING = Path(__file__).resolve().with_name("names.tsv")
@@ -27,15 +26,15 @@ def documented_names(page: str, text: str) -> set[str]:
     return names
 
 
-def first_releases() -> dict[tuple[str, str], str]:
-    """Return the release that introduced each name, keyed by page and name."""
-    rows = (line.split("\t") for line in LISTING.read_text().splitlines())
-    return {(page, name): release for page, name, release in rows}
+def released_names() -> set[tuple[str, str]]:
+    """Return the page and the name of everything that a release has offered."""
+    rows = (line.partition("\t") for line in LISTING.read_text().splitlines())
+    return {(page, name) for page, _, name in rows}
 
 
 def missing_names(page: str, text: str) -> list[str]:
     """Return the released names that a page's text lacks."""
-    released = {name for released_page, name in first_releases() if released_page == page}
+    released = {name for released_page, name in released_names() if released_page == page}
     return sorted(released - documented_names(page, text))
 
 
@@ -44,14 +43,11 @@ def read_page(page: str) -> str:
     return (REFERENCE / f"{page}.md").read_text()
 
 
-def add_release(version: str) -> None:
-    """Add the names that no earlier release has to the list."""
-    releases = first_releases()
-    for page in PAGES:
-        for name in documented_names(page, read_page(page)):
-            releases.setdefault((page, name), version)
-    LISTING.write_text("".join(f"{page}\t{name}\t{release}\n" for (page, name), release in sorted(releases.items())))
+def add_release() -> None:
+    """Add today's names to the list. A name is only ever removed by hand."""
+    names = released_names() | {(page, name) for page in PAGES for name in documented_names(page, read_page(page))}
+    LISTING.write_text("".join(f"{page}\t{name}\n" for page, name in sorted(names)))
 
 
 if __name__ == "__main__":
-    add_release(sys.argv[1])
+    add_release()

@@ -1,6 +1,6 @@
-"""What is offered to Python programs. `python -m conformance.released.python_surface VERSION` records it for a release.
+"""What is offered to Python programs. `python -m conformance.released.python_surface` records it at a release.
 
-`VERSION/python.json` lists the public members of the exported classes and of the objects that they hand out. A
+`python.json` lists the public members of the exported classes and of the objects that they hand out. A
 parameter keeps its name, its position and its default's presence; a new one needs a default.
 """
 
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import inspect
 import json
-import sys
 from pathlib import Path
 
 import pyconsul_agent
@@ -74,4 +73,4 @@ def still_takes(old: Parameters, new: Parameters) -> bool:
 
 if __name__ == "__main__":
     lines = ",\n".join(f"{json.dumps(name)}: {json.dumps(found)}" for name, found in asyncio.run(offered()).items())
-    (HERE / sys.argv[1] / "python.json").write_text("{\n" + lines + "\n}\n")
+    (HERE / "python.json").write_text("{\n" + lines + "\n}\n")

@@ -102,6 +102,8 @@ def lasting(question: str, answer: Any, age_s: float) -> Any:
     path = question[question.index("/") :]
     if path == ROOTS and age_s > RETIRED_ROOTS_S and "Roots" in answer:
         answer = answer | {"Roots": [root for root in answer["Roots"] if root["Active"]]}
+    if path == "/v1/acl/policies" and isinstance(answer, list):  # a leader adds this one if it is missing
+        answer = [policy for policy in answer if policy["Name"] != "builtin/global-read-only"]
     if path.startswith("/v1/changes"):
         return answer.get("Changes", answer)
     return answer if path.startswith(NEVER_REWRITTEN) else without(answer, ("Output", "ModifyIndex", "LastContact"))

@@ -28,8 +28,7 @@ def test_flag_removed_from_one_command_is_reported():
     assert missing_names("cli", without_flag) == ["kv put: -cas"]
 
 
-@pytest.mark.parametrize("listing", sorted(HERE.glob("*/python.json")), ids=lambda path: path.parent.name)
-def test_released_python_signatures_are_compatible(listing):
-    now, then = asyncio.run(offered()), json.loads(listing.read_text())
+def test_released_python_signatures_are_compatible():
+    now, then = asyncio.run(offered()), json.loads((HERE / "python.json").read_text())
     assert then
     assert [name for name, old in then.items() if name not in now or not still_takes(old, now[name])] == []
