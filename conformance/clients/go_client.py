@@ -1,4 +1,4 @@
-"""Consul's Go client: the program in go/ drives clusters with default deny and encrypted gossip."""
+"""Consul's Go client: the program in go/ drives a cluster with default deny and encrypted gossip."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ from conformance.acl.calls import manage, ready
 from conformance.clients.installs import go_program
 from conformance.clients.libraries import count_reports
 from conformance.clients.scenario import Scenario
-from pyconsul_agent.version import CONSUL_VERSION
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
 from tests.support.agents import Agent, cluster, leader_known
 from tests.support.issuer import Issuer
@@ -20,7 +19,7 @@ FLAGS = (DEFAULT_DENY, f"-encrypt={base64.b64encode(bytes(range(32))).decode()}"
 DRIVE_TIMEOUT_S = 280
 
 
-def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: str) -> None:
+def drive(scenario: Scenario, binary: str, agent: Agent, server: str) -> None:
     """Run the program as soon as the agent's node can have sessions."""
     ready(agent)
     wait_for(lambda: manage(agent, "GET", f"health/node/{agent.name}"), "the node is in the catalog")
@@ -32,27 +31,19 @@ def drive(scenario: Scenario, binary: str, agent: Agent, server: str, version: s
         "AUTH_METHOD_CONFIG": json.dumps(issuer.config),
         "BEARER_TOKEN": issuer.jwt("bob"),
     }
-    count_reports(scenario, (binary, version), DRIVE_TIMEOUT_S, variables)
+    count_reports(scenario, (binary,), DRIVE_TIMEOUT_S, variables)
 
 
-def run_on_one_server(scenario: Scenario) -> None:
-    """Test the features of Consul 1.10.11 against one server."""
-    binary = go_program("go")
-    with scenario.agent("127.0.21.8", *FLAGS) as agent:
-        drive(scenario, binary, agent, agent.address, CONSUL_VERSION)
-
-
-def run_on_cluster(scenario: Scenario) -> None:
+def run(scenario: Scenario) -> None:
     """Test the features of Consul 1.22 against a client agent and two servers."""
     binary = go_program("go")
     first, second, client = "127.0.21.9", "127.0.21.10", "127.0.21.11"
-    flags = (*FLAGS, *scenario.version_flags())
     joining = (f"-retry-join={first}", "-retry-interval=1s")
     with cluster() as start:
         ready(  # a client agent that asks for a token before it exists refuses it for 30 s
-            start(scenario.program, "first", first, "-server", "-bootstrap-expect=2", *flags),
-            start(scenario.program, "second", second, "-server", "-bootstrap-expect=2", *flags, *joining),
+            start(scenario.program, "first", first, "-server", "-bootstrap-expect=2", *FLAGS),
+            start(scenario.program, "second", second, "-server", "-bootstrap-expect=2", *FLAGS, *joining),
         )
-        agent = start(scenario.program, "client", client, *flags, *joining)
+        agent = start(scenario.program, "client", client, *FLAGS, *joining)
         wait_for(lambda: leader_known(agent), "the client agent has joined")
-        drive(scenario, binary, agent, first, "1.22")
+        drive(scenario, binary, agent, first)

@@ -13,9 +13,6 @@ from typing import Any
 import pytest
 from docker.models.containers import Container, ContainerCollection
 
-PRESENTED_VERSION = "1.22"
-"""The nearest `present_version` to each version in the suite's list."""
-
 
 @pytest.fixture(scope="session", autouse=True)
 def our_image() -> Iterator[None]:
@@ -27,7 +24,6 @@ def our_image() -> Iterator[None]:
 
     def run(self: ContainerCollection, image: str, **options: Any) -> Any:
         assert image.startswith("hashicorp/consul:"), image
-        options["environment"] = options["environment"] | {"PYCONSUL_PRESENT_VERSION": PRESENTED_VERSION}
         options["dns"] = ["127.0.0.1"]  # no query leaves the machine
         options["ports"] = {
             container_port: ("127.0.0.1", host_port) for container_port, host_port in options["ports"].items()

@@ -10,7 +10,6 @@ from pathlib import Path
 
 from conformance.acl.calls import manage
 from tests.support.agents import Agent, cluster, leader_known
-from tests.support.processes import OURS
 from tests.support.waiting import wait_for
 
 FOLLOW_S = 60.0
@@ -29,12 +28,6 @@ class Scenario:
     name: str
     long: bool
     program: tuple[str, ...]
-    version: str = "latest"
-    """The `present_version` of the agents, or "" to leave it unset."""
-
-    def version_flags(self) -> tuple[str, ...]:
-        """Return the flags that make an agent present the version. A Consul binary must already be that version."""
-        return (f"-present-version={self.version}",) if self.version and self.program == OURS else ()
 
     @contextmanager
     def process(self, command: Sequence[str], log: Path) -> Iterator[subprocess.Popen[bytes]]:
@@ -54,7 +47,7 @@ class Scenario:
     def agent(self, address: str, *arguments: str) -> Iterator[Agent]:
         """Run a single-server cluster for the duration of the block."""
         with cluster() as start:
-            flags = ("-server", "-bootstrap-expect=1", *self.version_flags(), *arguments)
+            flags = ("-server", "-bootstrap-expect=1", *arguments)
             agent = start(self.program, self.name, address, *flags)
             wait_for(lambda: leader_known(agent), "the agent leads")
             yield agent

@@ -27,14 +27,10 @@ CLIENTS = {
     "prometheus": prometheus.run,
     "patroni": patroni.run,
     "https": https.run,
-    "go": go_client.run_on_one_server,
-    "go-later": go_client.run_on_cluster,
-    "go-latest": go_client.run_on_cluster,
+    "go": go_client.run,
     "prometheus3": prometheus_discovery.run,
     "spring": spring_cloud.run,
 }
-VERSIONS = {"go": "", "go-later": "1.22"}
-"""The scenarios whose agents do not present `latest`."""
 LONG = {"patroni": patroni.run, "terraform": provisioning.terraform, "ansible": provisioning.ansible}
 INSTALLS = {
     "go": lambda: installs.go_program("go"),
@@ -57,9 +53,9 @@ def test_client_library_installs(name):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("name", gated(CLIENTS, ("py-consul", "go", "go-latest")))
+@pytest.mark.parametrize("name", gated(CLIENTS, ("py-consul", "go")))
 def test_client_library_passes_basic_checks(name):
-    CLIENTS[name](Scenario(name, False, OURS, VERSIONS.get(name, "latest")))
+    CLIENTS[name](Scenario(name, False, OURS))
 
 
 @pytest.mark.long

@@ -213,7 +213,7 @@ def leak_sessions_and_services(cluster, vaults):
 
 
 def test_agents_with_256_mib_survive_leaks_and_reads_and_vault_keeps_working(image, tmp_path):
-    flags = (*RAFT_TIMING, "-present-version=latest")
+    flags = RAFT_TIMING
     containers = Containers(
         image, "pyconsul-small", "172.28.6", "127.28.6", servers=3, clients=1, memory="256m", flags=flags
     )

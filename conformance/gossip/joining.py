@@ -25,8 +25,6 @@ GIVE_UP = {
         [*SERVER, f"-retry-join-wan={UNREACHABLE_HOST}", "-retry-interval-wan=1s", "-retry-max-wan=1"], "max join WAN",
         2,
     ),
-    "join": ([f"-join={UNREACHABLE_HOST}"], "", 0),
-    "join-wan": ([*SERVER, f"-join-wan={UNREACHABLE_HOST}"], "", 0),
     "join-wan of a client": ([f"-join-wan={UNREACHABLE_HOST}"], "", 0),
 }  # fmt: skip
 """Maps each case to its options, the expected output and the number of join attempts."""
@@ -63,7 +61,7 @@ def give_up_begin(start: Start, real: Program, net: str) -> list[tuple[str, Agen
     pairs = []
     for number, (step, (words, _, _)) in enumerate(GIVE_UP.items()):
         options = [word.replace(UNREACHABLE_HOST, f"{net}.254") for word in words]
-        ours = start(OURS, f"give-up-ours{number}", f"{net}.{100 + number}", "-present-version=1.10.11", *options)
+        ours = start(OURS, f"give-up-ours{number}", f"{net}.{100 + number}", *options)
         theirs = start(real, f"give-up-real{number}", f"{net}.{120 + number}", *options)
         pairs.append((step, ours, theirs))
     return pairs

@@ -8,13 +8,11 @@ import pytest
 
 from conformance.clients.installs import python_client
 from conformance.mesh.sites import Lab
-from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
 
 
 @pytest.fixture
-def lab(start, net, tmp_path, monkeypatch):
+def lab(start, net, tmp_path):
     """Provide addresses, agents and Envoys, and show the Envoys' logs after a failure."""
-    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, "latest")  # a real Consul ignores it
     envoy = os.environ.get("ENVOY") or str(Path(python_client("envoy")).with_name("envoy"))
     with ExitStack() as stack:
         mesh_lab = Lab(envoy, net, tmp_path, start, stack)

@@ -44,7 +44,6 @@ class Mesh:
             "acl": {"enabled": True, "default_policy": "deny", "token_ttl": "3s", "tokens": tokens},
             "connect": {"enabled": True},
             "performance": {"raft_multiplier": 1},
-            "present_version": "latest",
             "tls": {"grpc": {"ca_file": f"{certs}/ca.pem", "verify_incoming": True, **pair}},
         }
         (folder / "agent.json").write_text(json.dumps(config))

@@ -249,7 +249,7 @@ class Walk:
     def headers(self) -> None:
         """CVE-2024-10006: a denied value is found in any case and among other values, also in the rewritten form."""
         denial = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Contains": "ad.min", "IgnoreCase": True}]}}
-        source_intention, _ = mapstructure.decode(SourceIntention, {"Permissions": [denial]}, newer_fields=True)
+        source_intention, _ = mapstructure.decode(SourceIntention, {"Permissions": [denial]})
         (rewritten,) = source_for_older_agents(source_intention).permissions or ()
         assert rewritten.http is not None and rewritten.http.header is not None
         as_regex = {"Action": "deny", "HTTP": {"Header": [{"Name": "x-role", "Regex": rewritten.http.header[0].regex}]}}

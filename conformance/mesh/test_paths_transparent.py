@@ -39,7 +39,7 @@ DESTINATIONS = {
 
 
 class Site:
-    """One datacenter with ACLs that deny by default, in the default presented version."""
+    """One datacenter with ACLs that deny by default."""
 
     def __init__(self, lan: Lan, stack: ExitStack, name: str = "hub", address: str = HUB) -> None:
         self.lan, self._stack = lan, stack
@@ -48,7 +48,6 @@ class Site:
         config = {
             "acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": MANAGEMENT}},
             "connect": {"enabled": True},
-            "present_version": "latest",
             "ports": {"grpc": 8502, "grpc_tls": 8503},
             "performance": {"raft_multiplier": 1},
         }

@@ -17,10 +17,6 @@ from tests.support.waiting import wait_for
 
 ADMIN_TOKEN = "/var/lib/pyconsul/admin.token"
 WRITE_EVERY_S = 0.1
-LATEST = 'present_version = "latest"\n'
-"""The configuration that the guide recommends for a new cluster. Tests with other programs use it."""
-WITHOUT_VERSION = {" -present-version latest": ""}
-"""Removes the guide's flag from a command, so that the default or a test's own configuration applies."""
 
 
 def create_web_token(server: Machine) -> None:
@@ -60,7 +56,7 @@ class EnrolledCluster:
         for server in self.servers:
             prepare_server(server)
         first, *other_servers = self.servers
-        self.production.run("install -init", first, WITHOUT_VERSION)
+        self.production.run("install -init", first)
         joins = [(other_server, "server") for other_server in other_servers]
         if with_client:
             joins.append((self.client, "client"))
@@ -79,7 +75,7 @@ class EnrolledCluster:
     def join(self, machine: Machine, token: str) -> None:
         """Join a machine using the guide's command for the token's role. Raises ValueError."""
         placeholder = f"PYC1-{token.split('-')[1]}-..."
-        self.production.run(placeholder, machine, {placeholder: token, **WITHOUT_VERSION})
+        self.production.run(placeholder, machine, {placeholder: token})
 
     @property
     def _server(self) -> Machine:

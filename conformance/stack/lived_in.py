@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from conformance.stack.enrolled import LATEST, EnrolledCluster
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.machines import Lan
 from conformance.stack.traffic import ANSWER, ask, billing
 from conformance.stack.walk import Walk, provide_programs, soon, vault_variables
@@ -49,7 +49,7 @@ class LivedInCluster(EnrolledCluster):
 
     def __init__(self, lan: Lan, config: str = "", **options: Any) -> None:
         plugins = provide_programs(lan)
-        super().__init__(lan, LATEST + config, **options)
+        super().__init__(lan, config, **options)
         self.walk = Walk(self, plugins)
         self._passwords = 0
         self._token = ""

@@ -13,7 +13,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from conformance.stack.enrolled import LATEST, EnrolledCluster
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.recipes import Recipe, complete_recipe
 from tests.support.processes import ROOT
 from tests.support.programs import debian11
@@ -40,7 +40,7 @@ KEY_METRIC_RULES = {
 
 @pytest.fixture
 def enrolled(lan):
-    cluster = EnrolledCluster(lan, LATEST)
+    cluster = EnrolledCluster(lan)
     cluster.until_well()
     return cluster
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from conformance.mesh.envoy_mesh import ENVOY_FLAGS
-from conformance.stack.enrolled import LATEST, EnrolledCluster
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.machines import Machine
 from conformance.stack.recipes import complete_recipe
 from conformance.stack.second_cluster import api, start_shop
@@ -43,7 +43,7 @@ def check_intentions(
 
 def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
     plugins = provide_programs(lan)
-    cluster = EnrolledCluster(lan, LATEST)
+    cluster = EnrolledCluster(lan)
     host, walk = cluster.client, Walk(cluster, f"{plugins}:{STAND_INS}")
     shutil.copy(ROOT / "examples" / "nomad" / "transparent.nomad.hcl", lan.folder)
     with complete_recipe("nomad", "A transparent proxy") as page:
@@ -63,7 +63,7 @@ def test_nomad_job_calls_virtual_ip_through_transparent_proxy(lan):
 
 def test_peer_reaches_nomad_job_through_mesh_gateway(lan):
     plugins = provide_programs(lan)
-    office = EnrolledCluster(lan, LATEST)
+    office = EnrolledCluster(lan)
     server, host = office.servers[0], office.client
     shop, till = start_shop(office)
     token = office.api("POST /v1/peering/token", {"PeerName": "shop"})

@@ -3,7 +3,7 @@
 import pytest
 
 from conformance.clients.installs import go_program
-from conformance.stack.enrolled import LATEST, EnrolledCluster
+from conformance.stack.enrolled import EnrolledCluster
 from conformance.stack.recipes import complete_recipe
 from conformance.stack.traffic import billing
 from conformance.stack.walk import Walk, provide_programs
@@ -12,18 +12,10 @@ from tests.support.waiting import wait_for
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    ("version", "short"),
-    [
-        in_ci("latest", True),
-        in_full("latest", False),
-        in_full("", False, id="default"),
-        in_full("1.22", False, id="1.22"),
-    ],
-)
-def test_nomad_job_survives_rotation_and_failover(lan, version, short):
+@pytest.mark.parametrize("short", [in_ci(True), in_full(False)])
+def test_nomad_job_survives_rotation_and_failover(lan, short):
     plugins = provide_programs(lan)
-    cluster = EnrolledCluster(lan, f'present_version = "{version}"' if version else "")
+    cluster = EnrolledCluster(lan)
     walk = Walk(cluster, plugins)
     with billing(cluster.client):
         walk.start()
@@ -46,7 +38,7 @@ def test_nomad_job_survives_rotation_and_failover(lan, version, short):
 @pytest.mark.long
 def test_consul_template_renders_with_application_token(lan):
     lan.provide("consul-template", go_program("template", "github.com/hashicorp/consul-template"))
-    cluster = EnrolledCluster(lan, LATEST)
+    cluster = EnrolledCluster(lan)
     cluster.application_token()
     cluster.production.run("services register", cluster.client)  # stands in for the application that the page needs
     wait_for(lambda: cluster.api("GET /v1/health/service/web?passing"), "web is in the catalog")

@@ -66,7 +66,7 @@ def test_migration_to_enrollment_keeps_keys_tokens_and_mesh_root(lan, request, u
     service = {"service": {"name": "web", "port": 8080, "token": token}}
     client = start_old(lan.add("old-client", "10.0.0.22"), unit, retry_join=[OLD_SERVER], **service)
     server.write("management.token", MANAGEMENT)
-    new = EnrolledCluster(lan, 'present_version = "1.16.4"\n' if unit == "consul" else "", with_client=False)
+    new = EnrolledCluster(lan, with_client=False)
     new.until_well()
     root = mesh_root(server)
     wait_for(lambda: api(client, "GET /v1/health/service/web?passing"), "the old client's service")

@@ -1,4 +1,4 @@
-"""A secured cluster that runs an earlier release is upgraded as the manual says, while an application uses it."""
+"""A secured cluster that runs the previous release is upgraded as the manual says, while an application uses it."""
 
 import itertools
 import json
@@ -16,13 +16,12 @@ from conformance.stack.second_cluster import api, start_shop
 from pyconsul_agent import sync
 from pyconsul_agent.version import VERSION
 from tests.support.processes import ROOT
-from tests.support.releases import PREVIOUS_RELEASE, RELEASES, unpack_release
+from tests.support.releases import PREVIOUS_RELEASE, unpack_release
 from tests.support.tiers import long_marks
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.long
+pytestmark = long_marks(in_release=True)
 
-WITHOUT_ROLLBACK_UNDER_LOAD = ("0.2.0", "0.3.0", "0.4.0")
 AS_OPERATOR = {"/var/lib/pyconsul/admin.token": "management.token"}
 END = "the end"
 WRITE_EVERY_S = 0.2
@@ -30,23 +29,9 @@ WAKE_S = 30
 """Shorter than a blocking query of the client, so a watcher that sleeps through a change is noticed."""
 
 
-def releases_from(first):
-    """The parameters for this release and all later ones. A new release needs only the previous one."""
-    versions = list(RELEASES)
-    return [
-        pytest.param(version, marks=long_marks(in_release=version == PREVIOUS_RELEASE))
-        for version in versions[versions.index(first) :]
-    ]
-
-
-@pytest.fixture(params=releases_from("0.2.0"))
-def release(request):
-    return request.param
-
-
 @pytest.fixture
-def released(release, tmp_path):
-    return unpack_release(release, tmp_path)
+def released(tmp_path):
+    return unpack_release(PREVIOUS_RELEASE, tmp_path)
 
 
 def start_cluster(lan, package):
@@ -116,8 +101,8 @@ class Application:
         wait_for(lambda: self.watched[-1:] == [step], f"the watcher sees {step}", timeout_s=WAKE_S)
 
 
-def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
-    """From 0.5.0 on, the cluster also goes back to its release, while the application keeps running."""
+def test_upgrade_loses_no_write_lock_or_change(lan, released):
+    """The cluster also goes back to its release, while the application keeps running."""
     *servers, client = machines = start_cluster(lan, released)
     first, restart = servers[0], Recipe("operations", "Rolling restart")
     admin = first.path("management.token").read_text().strip()
@@ -193,9 +178,8 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
 
         page.run("snapshot save", first, AS_OPERATOR)
         switch_cluster(ROOT, VERSION)
-        if release not in WITHOUT_ROLLBACK_UNDER_LOAD:
-            assert_writes_are_kept()
-            switch_cluster(released, release)
+        assert_writes_are_kept()
+        switch_cluster(released, PREVIOUS_RELEASE)
 
         application.goes_on(END)
         application.ended.set()
@@ -213,7 +197,7 @@ def test_upgrade_loses_no_write_lock_or_change(lan, release, released):
         assert client.call("PUT /v1/kv/app/anonymous", b"1").status == 403
 
 
-def test_older_release_reads_current_log_and_snapshots(lan, release, released):
+def test_older_release_reads_current_log_and_snapshots(lan, released):
     *servers, client = start_cluster(lan, ROOT)
     admin = client.path("management.token").read_text().strip()
     assert client.call("PUT /v1/kv/in-snapshot", b"1", token=admin).status == 200
@@ -224,8 +208,6 @@ def test_older_release_reads_current_log_and_snapshots(lan, release, released):
     for server in servers:
         server.install(released)
         server.run("systemctl stop pyconsul")
-        if release == "0.2.0":
-            server.run("rm -r /var/lib/pyconsul/raft/history")
         server.run("systemctl start pyconsul")
         wait_for(lambda server=server: server.call(f"PUT /v1/kv/{server}", b"1", token=admin).status == 200, "a write")
     client.install(released)
@@ -239,7 +221,7 @@ def test_older_release_reads_current_log_and_snapshots(lan, release, released):
             f"{machine} has every key",
         )
         diagnosis = machine.call("GET /v1/status/diagnosis", token=admin).json()
-        assert diagnosis.get("Release", "0.2.0") == release  # 0.2.0 does not report its release
+        assert diagnosis["Release"] == PREVIOUS_RELEASE
 
 
 RECEIVER = """
@@ -265,7 +247,6 @@ def set_service_status(cluster, name, status):
     cluster.api("PUT /v1/catalog/register", {**node, "Service": {"Service": name, "Port": 5432}, "Check": check})
 
 
-@pytest.mark.parametrize("release", releases_from("0.4.0"))
 def test_open_incident_and_new_outages_survive_an_upgrade_and_a_rollback(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     cluster.client.start("receiver", sys.executable, "-c", RECEIVER)
@@ -316,7 +297,6 @@ def peer_with_shop(office):
     return shop
 
 
-@pytest.mark.parametrize("release", releases_from("0.4.0"))
 def test_upgrade_keeps_open_incidents_peerings_and_expiring_keys(lan, released):
     cluster = EnrolledCluster(lan, NOTIFICATIONS, package=released)
     client = cluster.client

@@ -217,7 +217,7 @@ ACCESS_BY_METHOD: Mapping[str, Access] = {
     "Health.ExternalChecks": _READ_FILTERED,
     "Health.NodeChecks": _READ_FILTERED,
     "Health.ServiceChecks": _READ_FILTERED,
-    "Health.ServiceNodes": _INSTANCES_READ.with_empty_reply().with_view(filter_reply),
+    "Health.ServiceNodes": _INSTANCES_READ.with_view(filter_reply),
     "History.Changes": ANY_VALID_TOKEN.with_endpoint_check(
         "read access to each changed object; acl:read to see who changed it"
     ),
@@ -330,6 +330,3 @@ KEY_LIST_POLICY: Mapping[str, Access] = {
     "KVS.Page": needs("key:list", on="prefix").with_endpoint_check(_KEY_LIST_DESCRIPTION),
 }
 """Overrides for `ACCESS_BY_METHOD` that apply when `acl.enable_key_list_policy` is set."""
-
-DENIED_PROXY_HEALTH: Mapping[str, Access] = {"Health.ServiceNodes": _INSTANCES_READ.with_view(filter_reply)}
-"""Overrides for `ACCESS_BY_METHOD` that apply with `Presented.denies_unreadable_proxies`."""

@@ -208,11 +208,12 @@ def _added_packages(active_environment: Path | None, release: Path) -> list[str]
 def version_of(program: Sequence[str]) -> str:
     """Return a release's version and location, for messages."""
     environment = environment_directory(program)
-    version = _version_number(program)
+    version = version_number(program)
     return f"pyconsul {version} in {environment}" if version else f"pyconsul in {environment}"
 
 
-def _version_number(program: Sequence[str]) -> str | None:
+def version_number(program: Sequence[str]) -> str | None:
+    """Return a release's version without running it, or None if its files do not say."""
     distribution = _read_installed_packages(environment_directory(program)).get(DISTRIBUTION_NAME)
     return distribution.version if distribution else None
 
@@ -220,9 +221,9 @@ def _version_number(program: Sequence[str]) -> str | None:
 def rollback_target(old_program: Sequence[str], new_program: Sequence[str]) -> Sequence[str]:
     """Return what `-rollback` restores after this upgrade. Another build of the same version keeps the one before."""
     earlier_program = previous_program()
-    version = _version_number(new_program)
-    is_same_version = version is not None and version == _version_number(old_program)
-    if is_same_version and earlier_program and _version_number(earlier_program) not in (None, version):
+    version = version_number(new_program)
+    is_same_version = version is not None and version == version_number(old_program)
+    if is_same_version and earlier_program and version_number(earlier_program) not in (None, version):
         return earlier_program
     return old_program
 

@@ -62,7 +62,7 @@ def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
     """Return whether the token can definitely read every key, service or intention with a prefix. Raises APIError."""
     if (is_allowed := may_read_prefix(api, resource, prefix)) is not None:
         return is_allowed
-    # Consul and pyconsul 0.3.0 can only confirm the stronger permission to write the whole prefix.
+    # Consul can only confirm the stronger permission to write the whole prefix.
     if resource == "key":
         return check_permissions(api, [("key", prefix, "write-prefix")])[0]
     return all(check_permissions(api, [("intention", "*", "write"), (resource, "\0", "read")]))

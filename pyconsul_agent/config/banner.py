@@ -57,7 +57,7 @@ def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> st
     segment = "<all>" if options.server else ""
     auto_encrypt = options.auto_encrypt.tls or options.auto_encrypt.allow_tls
     rows = [
-        ("Version", f"'{options.presented.version}'"),
+        ("Version", f"'{options.reported_version}'"),
         ("Node ID", f"'{node_id}'"),
         ("Node name", f"'{options.node_name}'"),
         ("Datacenter", f"'{options.datacenter}' (Segment: '{segment}')"),

@@ -1,6 +1,6 @@
 """Stores the address that an enrolled machine last used, and finds it again on the next start.
 
-It is stored in a separate file next to `enrollment.json`, because release 0.3.0 rejects unknown fields in that file.
+It is stored in a separate file next to `enrollment.json`.
 """
 
 from __future__ import annotations

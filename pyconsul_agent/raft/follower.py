@@ -97,7 +97,7 @@ def _accept_leader(s: State, term: int, address: bytes, server_id: bytes, now: f
 def _note_leader_commit(s: State, leader_commit: int, now: float) -> None:
     """Track how long ago this server was up to date, by following one of the leader's commit indexes at a time."""
     if not leader_commit:
-        return  # the heartbeats of Consul and of older releases carry none
+        return  # the heartbeats of Consul carry none
     if s.awaited_commit is not None and s.commit_index >= s.awaited_commit[0]:
         s.current_at = s.awaited_commit[1]
         s.awaited_commit = None

@@ -13,8 +13,6 @@ from pyconsul_agent.capabilities import (
     ANNOUNCED_BY_CLIENTS,
     CAPABILITIES_TAG,
     RELEASE_TAG,
-    Capability,
-    capabilities_of,
     is_pyconsul,
     parse_version,
 )
@@ -91,7 +89,7 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
 
 def client_tags(options: AgentTags, *, reconnect_timeout: str = "") -> dict[str, str]:
     """Return a client's tags. `reconnect_timeout` is a Go duration ("30m") or empty."""
-    tags = _agent_tags(options, ROLE_CLIENT) | ({"acls": options.acls} if options.acls else {})
+    tags = _agent_tags(options, ROLE_CLIENT)
     if options.release:
         tags[CAPABILITIES_TAG] = ",".join(ANNOUNCED_BY_CLIENTS)
     if reconnect_timeout:
@@ -138,7 +136,6 @@ class ServerInfo(Record, kw_only=True):
     use_tls: bool = False
     status: MemberStatus = MemberStatus.NONE
     features: dict[str, int] = field(default_factory=dict)
-    capabilities: frozenset[Capability] = frozenset()
 
     @property
     def short_name(self) -> str:
@@ -190,7 +187,6 @@ def parse_server(member: Member) -> ServerInfo | None:
         use_tls="use_tls" in tags,
         status=member.status,
         features=features,
-        capabilities=capabilities_of(tags),
     )
 
 

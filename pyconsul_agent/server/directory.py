@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from pyconsul_agent.capabilities import (
-    Capability,
+    server_has,
 )
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.hostport import endpoint
@@ -107,7 +107,7 @@ class ServerDirectory:
     def supports_pre_vote(self, server_id: str) -> bool:
         """Return whether the server with that raft ID supports pre-votes, based on its last known build."""
         info = self._last_seen.get(server_id)
-        return info is not None and Capability.PRE_VOTE in info.capabilities
+        return info is not None and server_has(info, "pre_votes")
 
     def is_consul(self, server_id: str, raft_address: str) -> bool | None:
         """Return whether a server last ran HashiCorp's Consul, or None if it is unknown. Consul 1.10 sends no ID."""

@@ -13,7 +13,7 @@ from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
-from pyconsul_agent.version import presented_for_release
+from pyconsul_agent.version import consul_release
 
 DIVERGENCE_REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """The fix for divergence.
@@ -31,7 +31,7 @@ def divergence_risks(server: ServerInfo, store: Store) -> list[str]:
         return []
     from pyconsul_agent.state.newer_data import describe, lost_on
 
-    release = presented_for_release(server.build)
+    release = consul_release(server.build)
     subject = f"server {server.name} is Consul {release.version}"
     risks = [
         f"{subject} and cannot store {describe(feature, names)}: remove that server, or stop using that feature"

@@ -1,8 +1,7 @@
 """Declares the replicated state that pyconsul stores in addition to Consul's tables.
 
 `scripts/reference` generates docs/reference/stored-state.md from these declarations. A key or an encoding is part of
-the data format: once released, it changes only with a migration. Readers ignore unknown fields, but releases up to
-0.5.0 reject them, so a new field goes in a second JSON value or a new table while those may share the cluster.
+the data format: once released, it changes only with a migration. Readers ignore unknown fields.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ KEPT_PREFIX_BYTES_MAX = 1024
 LOSSES_MAX = 1000
 PEERINGS_MAX = 256
 
-TWO_OBJECTS_TEXT = "JSON, with newer fields in a second object"
+JSON_TEXT = "JSON. Older rows have some fields in a second object"
 RESTORE_REPLACES_TEXT = "replaced by the snapshot's"
 RESTORE_WRITES_BACK_TEXT = (
     "the leader writes the current rows back. The snapshot's other rows stay only if it is from another cluster"
@@ -82,7 +81,7 @@ def _enrollment_codec(struct_name: str) -> Codec[Any]:
 
         return decode_row(getattr(enrollment, struct_name), text)
 
-    return Codec(TWO_OBJECTS_TEXT, encode, decode)
+    return Codec(JSON_TEXT, encode, decode)
 
 
 def _encode_termination(termination: PendingTermination) -> str:
@@ -159,7 +158,7 @@ KEPT_VALUES = MetadataTable(
 )
 INCIDENTS = MetadataTable(
     "pyconsul-notifications/",
-    Codec(TWO_OBJECTS_TEXT, monitoring.encode_incident, partial(monitoring.decode_row, Incident)),
+    Codec(JSON_TEXT, monitoring.encode_incident, partial(monitoring.decode_row, Incident)),
     id_name="RECEIVER/ID",
     content="An incident, and what its receiver has been sent",
     bound=f"{INCIDENTS_MAX:,} rows for each receiver",
@@ -168,7 +167,7 @@ INCIDENTS = MetadataTable(
 )
 MISSING_SERVICES = MetadataTable(
     "pyconsul-expected/service/",
-    Codec(TWO_OBJECTS_TEXT, monitoring.encode_missing_service, partial(monitoring.decode_row, MissingService)),
+    Codec(JSON_TEXT, monitoring.encode_missing_service, partial(monitoring.decode_row, MissingService)),
     id_name="NAME",
     content="A service that has gone without being stopped on purpose, and how it went",
     bound=f"{LOSSES_MAX:,} rows; the oldest is deleted first",

@@ -118,7 +118,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         if enrolling is not None:
             self._enrolling = enrolling(core, self._call_as_server, lambda: self._leader.ready)
             methods.endpoints.extend(self._enrolling.endpoints())
-        self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect, self._restart_duties)
+        self.peering = PeeringSwitch(core, methods.blocking, self.call_peering, methods.connect)
         methods.endpoints.extend(self.peering.endpoints())
         divergence_watch = _make_divergence_watch(core)
         self.monitoring = monitoring(self._monitored_parts(core, methods, divergence_watch))
@@ -352,9 +352,6 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         return await self._streaming.call_peering(method, request)
-
-    async def _restart_duties(self) -> None:
-        await self._leader.reassert()
 
     async def read_health_gauges(self) -> Sequence[Gauge]:
         return [*await run_paced(self._service_gauges.read()), *await self.monitoring.gauges()]

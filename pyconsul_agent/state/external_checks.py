@@ -71,7 +71,7 @@ class Runners:
             return UNATTENDED, NO_RUNNER_MESSAGE + (DISABLED_HINT if self.gone else "")
         report = self._reports.get(agent)
         if report is None or report.session != self._sessions[agent]:
-            return UNKNOWN, f"agent {agent} has not reported: it is still starting or runs an older release"
+            return UNKNOWN, f"agent {agent} has not reported: it is still starting, or runs Consul"
         if problem := report.problems.get(name):
             return UNATTENDED, external.PROBLEM_MESSAGES.get(problem, f"agent {agent} cannot run the check")
         if name not in report.last_runs:

@@ -10,15 +10,15 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_effect import needed_features
 from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.versioned_fields import FEATURE_BY_FIELD, newer_acl_feature, newer_fields
-from pyconsul_agent.version import Presented
+from pyconsul_agent.version import ConsulRelease
 
 NAMES_SHOWN_MAX = 8
 
 Use = tuple[str | None, str, str]
-"""The `Presented` row that some data needs (None if no Consul has it), a description, and the name of its owner."""
+"""The row of `ConsulRelease` that some data needs (None if no Consul has it), a description, and its owner's name."""
 
 
-def lost_on(release: Presented, store: Store) -> dict[str, list[str]]:
+def lost_on(release: ConsulRelease, store: Store) -> dict[str, list[str]]:
     """Return each feature in the state that servers of a Consul release lack, with the names of what uses it."""
     names_by_feature: dict[str, dict[str, None]] = {}
     tables = store.tables

@@ -30,7 +30,7 @@ _RESTORE_INDEX_KEY = RESTORE_INDEX.encode()
 def restore_index(store: Store) -> int:
     """Return the Raft index of the last restore, or 0. It is higher than every index that was reported before it.
 
-    A restore that Consul or pyconsul 0.10.0 performed is not recorded.
+    A restore that Consul performed is not recorded.
     """
     return store.tables.index.rows.get(_RESTORE_INDEX_KEY, 0)
 

@@ -32,7 +32,7 @@ AFTER_1_16 = {
     ("HTTPRouteRule", "ResponseFilters"): "gateway_filters",
     ("HTTPService", "ResponseFilters"): "gateway_filters",
 }
-"""Fields that Consul 1.16 lacks, with the `Presented` feature flag that each requires."""
+"""Fields that Consul 1.16 lacks, with the row of `ConsulRelease` that each requires."""
 
 
 def unserved_features(entry: ConfigEntry) -> list[str]:
@@ -62,12 +62,12 @@ def first_newer_part(entry: ConfigEntry) -> str:
 
 
 def required_feature(entry: ConfigEntry) -> tuple[str, str] | None:
-    """Return the newest `Presented` feature that all servers need to store an entry, and the part that requires it."""
+    """Return the newest row of `ConsulRelease` that all servers need to store an entry, and the part that needs it."""
     return max(needed_features(entry), key=lambda feature: introduced_in(feature[0]), default=None)
 
 
 def needed_features(entry: ConfigEntry) -> Iterator[tuple[str, str]]:
-    """Yield each `Presented` feature that an entry needs, and the part that needs it."""
+    """Yield each row of `ConsulRelease` that an entry needs, and the part that needs it."""
     for owner, name, _ in _newer_field_values(entry):
         if (owner, name) in AFTER_1_16:
             yield AFTER_1_16[owner, name], f"{owner}.{name}"

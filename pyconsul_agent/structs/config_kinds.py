@@ -112,7 +112,7 @@ class EntryKind(Record):
     related: Callable[[Any], set[str]] | None = None
     """Returns the names of the services that an entry refers to."""
     needs: str = ""
-    """The `Presented` feature that every server needs to store this kind. Empty for Consul 1.10 kinds."""
+    """The row of `ConsulRelease` that every server needs to store this kind. Empty for Consul 1.10 kinds."""
     has_kind_field: bool = True
     written_by_users: bool = True
     """False if only the leader writes entries of this kind."""

@@ -15,7 +15,7 @@ KEYS_AGED_OP = "pyconsul-keys-aged"
 
 
 class ExpiringEntry(DirEntry):
-    """The snapshot record of a key that expires. Consul and pyconsul 0.3.0 read it as a permanent key."""
+    """The snapshot record of a key that expires. Consul reads it as a permanent key."""
 
     expire_after: Duration = wire("ExpireAfter", default=Duration(0))
     expire_left: Duration = wire("ExpireLeft", default=Duration(0))

@@ -134,7 +134,7 @@ class Headroom(GoStruct):
     index: int = wire("Index", default=0)
     """The last log entry that was applied before the measurement."""
     limit_bytes: int = newer_field("LimitBytes", default=0)
-    """The size that the state may reach. Release 0.5.0 sends none, and reads only `growth_bytes`."""
+    """The size that the state may reach."""
 
 
 class ServerEvidence(GoStruct):

@@ -290,7 +290,7 @@ class KVSRequest(WriteRequest):
     op: str = wire("Op", default="")
     dir_ent: DirEntry = wire("DirEnt", default=DirEntry())
     expire_after: Duration = wire("ExpireAfter", default=Duration(0), omit_zero=True, own=True)
-    """The key's lifetime, used only by `KVS.ApplyExpiring`. Consul and pyconsul 0.3.0 skip this field in the log."""
+    """The key's lifetime, used only by `KVS.ApplyExpiring`. Consul skips this field in the log."""
 
 
 class KeyListRequest(QueryOptions):

@@ -83,9 +83,7 @@ def network_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledD
     if chain.protocol not in HTTP_PROTOCOLS:
         return tcp_filter(snapshot, upstream, chain)
     source = listeners.routes_by_ads(snapshot.service, upstream_id(upstream))
-    return listeners.http_filter(
-        snapshot.service, stat_names.upstream_prefix(snapshot, upstream, chain), chain.protocol, source
-    )
+    return listeners.http_filter(snapshot.service, stat_names.upstream_prefix(upstream, chain), chain.protocol, source)
 
 
 def tcp_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDiscoveryChain) -> Document:
@@ -93,7 +91,7 @@ def tcp_filter(snapshot: ProxySnapshot, upstream: Upstream, chain: CompiledDisco
     start = (chain.nodes or {})[chain.start_node]
     if start.resolver is None:
         raise ValueError(f"service {chain.service_name} has a router or splitter, which requires HTTP")
-    stat_prefix = stat_names.upstream_prefix(snapshot, upstream, chain)
+    stat_prefix = stat_names.upstream_prefix(upstream, chain)
     return listeners.tcp_filter(snapshot.service, stat_prefix, cluster_name(chain, start))
 
 

@@ -48,7 +48,7 @@ def server_name(snapshot: ProxySnapshot, destination: Destination, subset: str) 
 def filter_chain(snapshot: ProxySnapshot, destination: Destination, target: GatewayTarget) -> Document:
     """Build the filter chain that presents the service's own leaf certificate and enforces its intentions."""
     name = target.name
-    stat_prefix = stat_names.service_prefix(snapshot, destination.name, snapshot.datacenter)
+    stat_prefix = stat_names.service_prefix(destination.name, snapshot.datacenter)
     chain = inbound.filter_chain(snapshot, destination, stat_prefix, cluster=name, routes=name)
     return {**chain, "filter_chain_match": {"server_names": [name]}}
 

@@ -70,10 +70,7 @@ class OutboundListener:
             if addresses := own_ips | self._claim_ips(name, tagged_ips):
                 self._address_chains.append(_chain_for_addresses(addresses, [forward]))
             elif not tagged_ips and _needs_virtual_ip(inferred_upstream):
-                self._report_problem(
-                    f"upstream {name} has no virtual IP: all servers must support them, "
-                    "and present_version must not be 1.10.11"
-                )
+                self._report_problem(f"upstream {name} has no virtual IP: all servers must support them")
 
     def add_direct(self) -> None:
         """Match the instances that may be dialed directly.
@@ -91,7 +88,7 @@ class OutboundListener:
             if addresses := self._claim_ips(service, ips):
                 cluster = self._direct_cluster(newest_by_address[ips[0]][1])
                 self._add(CLUSTERS, cluster)
-                prefix = stat_names.service_prefix(self._snapshot, service, self._snapshot.datacenter)
+                prefix = stat_names.service_prefix(service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
                 self._address_chains.append(_chain_for_addresses(addresses, [forward]))
 

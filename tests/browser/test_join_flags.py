@@ -7,7 +7,6 @@ import pytest
 
 from pyconsul_agent import Agent
 from pyconsul_agent.cli.commands.install_outcome import _join_flags
-from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from tests.support.processes import ROOT
 from tests.support.programs import program
 
@@ -15,7 +14,6 @@ MODULE = ROOT / "pyconsul_agent/interfaces/http/ui/model/join.js"
 CONFIGS = [
     {},
     {"datacenter": "paris", "domain": "example."},
-    *({"present_version": version} for version in PRESENTABLE_VERSIONS),
 ]
 
 
@@ -31,6 +29,5 @@ async def test_browser_and_install_print_the_same_join_flags(config):
     async with Agent(**config) as agent:
         options = agent._member.options
         members = await agent.send("GET", "/v1/agent/members")
-        version = await agent.send("GET", "/v1/agent/version")
-    flags = flags_in_browser(members.json(), options.domain.strip("."), version.json())
+    flags = flags_in_browser(members.json(), options.domain.strip("."))
     assert flags == " ".join(_join_flags(options))

@@ -16,12 +16,11 @@ from pathlib import Path
 from tests.support.network import go_offline
 from tests.support.processes import ROOT
 from tests.support.programs import Missing, call, ensure_installed, program
+from tests.support.releases import PREVIOUS_RELEASE, RELEASES
 from tests.support.waiting import wait_for
 
 BRIDGE = "machines0"
 PACKAGES = "systemd,systemd-sysv,systemd-container,dbus,python3,python3-venv,sudo,procps,iproute2"
-RELEASE_COMMIT = "5589e9d6"
-"""The commit of release 0.3.0."""
 SITE = "/opt/pyconsul/lib/python3.11/site-packages"
 CHECKOUT = "/srv/checkout"
 EXAMPLE_REQUIREMENTS = ROOT / "examples/frameworks/requirements.txt"
@@ -62,12 +61,14 @@ def _run_in(root: Path, script: str) -> None:
 
 
 def _make_image(folder: Path) -> None:
-    """Install release 0.3.0 as its manual says."""
+    """Install the previous release into a virtual environment, with the packages that this checkout needs."""
     root = folder / "root"
-    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", RELEASE_COMMIT)
+    commit = RELEASES[PREVIOUS_RELEASE]
+    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", commit)
     call(*PIP, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
     _prepare_root(root, *root.glob("srv/*.whl"))
-    script = """python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl
+    shutil.copy(LOCK_FILE, root / "srv")
+    script = f"""python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl -r /srv/{LOCK_FILE.name}
         ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/"""
     _run_in(root, script)
 
@@ -202,14 +203,14 @@ def create_machines(
 ) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
-    /opt/pyconsul has this checkout's package. With `is_released` it has release 0.3.0, and the checkout is in CHECKOUT.
-    With `is_bare` the checkout is there too, and pyconsul is not installed.
+    /opt/pyconsul has this checkout's package. With `is_released` it has the previous release, and the checkout is in
+    CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
     """
     for name in ("debootstrap", "nsenter", "ip", "pgrep"):
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
-    sources = (ROOT / "pyproject.toml", LOCK_FILE)
+    sources = (ROOT / "pyproject.toml", LOCK_FILE, ROOT / "tests/support/releases.py")
     if is_bare:
         image = ensure_installed("bare", (*sources, EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
     else:

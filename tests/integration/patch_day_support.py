@@ -44,7 +44,7 @@ class Site:
         self.first, second, third, self.client = self.members
         self.vaults = [self.first, self.client]
         self._unseal_key = self.vault_token = ""
-        lines = self.first.ok("sudo pyconsul install -init -present-version latest").splitlines()
+        lines = self.first.ok("sudo pyconsul install -init").splitlines()
         for machine, line in ((second, lines[1]), (third, lines[1]), (self.client, lines[2])):
             machine.ok(line.partition(":")[2])
         self.token = self.first.ok("cat /var/lib/pyconsul/admin.token")

@@ -15,6 +15,7 @@ from pyconsul_agent import APIError, Consul, NoInstance, sync
 from pyconsul_agent.api.discovery import ServiceName, service_name
 from pyconsul_agent.api.seen_changes import SeenChanges
 from pyconsul_agent.api.transport import Reply
+from pyconsul_agent.interfaces.http.server.message import Query
 from tests.support.waiting import wait_for
 
 LOCAL, IMPORTED = "http://db.service.consul/", "http://db.service.office.peer.consul/"
@@ -76,9 +77,11 @@ def sites():
 
 
 @pytest.fixture
-def ignoring():
-    """A client of an agent that ignores `peer`."""
-    with sync.Agent(present_version="1.10.11") as agent, sync.Consul(agent.url) as client:
+def ignoring(monkeypatch):
+    """A client of an agent that ignores `peer`, as Consul does before 1.13."""
+    get = Query.get
+    monkeypatch.setattr(Query, "get", lambda query, name: "" if name == "peer" else get(query, name))
+    with sync.Agent() as agent, sync.Consul(agent.url) as client:
         register(client, "db", 1)
         yield client
 

@@ -1,4 +1,4 @@
-"""Under a real systemd and under load, a cluster that release 0.3.0 installed is upgraded, changed and rolled back.
+"""Under a real systemd and under load, a cluster of the previous release is upgraded, changed and rolled back.
 
 The tests share three servers and a client, and build on each other in their order. `-s` shows the figures.
 """
@@ -12,9 +12,6 @@ from pathlib import Path
 import pytest
 
 from tests.integration.machines_support import CHECKOUT, LOCK_FILE, create_machines
-from tests.support.processes import ROOT
-from tests.support.programs import call
-from tests.support.releases import PREVIOUS_RELEASE, RELEASES
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -131,11 +128,11 @@ def site():
         yield Site(all_machines)
 
 
-def test_upgrade_from_0_3_0_does_not_disturb_other_machines(site):
+def test_upgrade_does_not_disturb_other_machines(site):
     for machine in site.members:
         before = files_of_the_first_release(machine)
         with site.assert_no_disruption("upgrade", machine):
-            print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
+            print(machine.ok(f"umask 077; sudo pyconsul upgrade {CHECKOUT}"))
         assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
         assert files_of_the_first_release(machine) == before
 
@@ -208,28 +205,11 @@ def test_server_needed_for_quorum_is_not_restarted(site):
     assert (result.returncode, site.first.shown("MainPID")) == (1, before)
 
 
-def test_rollback_to_0_3_0_works_after_host_changes(site):
+def test_rollback_works_after_host_changes(site):
     for machine in reversed(site.members):
         with site.assert_no_disruption("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
-
-
-def test_previous_release_upgrades_itself_and_is_rolled_back_to(site, tmp_path):
-    """Unlike 0.3.0, it has `upgrade`, which builds this release and then lets it switch the service."""
-    machine, archive = site.third, tmp_path / "previous.tar"
-    call("git", "-C", ROOT, "archive", "-o", archive, "--prefix=previous/", RELEASES[PREVIOUS_RELEASE])
-    call("tar", "-xf", archive, "-C", machine.root / "srv")
-    machine.ok("sudo /srv/previous/scripts/install")
-    previous_program = program(machine)
-    assert f"pyconsul v{PREVIOUS_RELEASE}\n" in machine.ok(f"{previous_program} version")
-    site.until_well()
-    with site.assert_no_disruption(f"upgrade from {PREVIOUS_RELEASE}", machine):
-        machine.ok(f"sudo pyconsul upgrade {CHECKOUT}")
-    assert program(machine) != previous_program
-    with site.assert_no_disruption(f"rollback to {PREVIOUS_RELEASE}", machine):
-        machine.ok("sudo pyconsul upgrade -rollback")
-    assert program(machine) == previous_program
 
 
 def test_promoted_client_replaces_retired_server(site):

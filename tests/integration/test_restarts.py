@@ -21,8 +21,6 @@ from tests.integration.patch_day_support import (
     longest_delay_s,
     results_of,
 )
-from tests.support.processes import ROOT
-from tests.support.releases import RELEASES
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -221,18 +219,6 @@ def test_cut_off_vault_stores_nothing_after_its_successor_is_active(site, role, 
     assert max(began_with("write", 204)) < succeeded_at
     stored_keys = {f"{name}/{key}" for key in json.loads(standby.ok(f"{vault} list -format=json kv/{name}"))}
     assert stored_keys <= {line["key"] for line in writes if line["began"] < succeeded_at}
-
-
-def test_servers_return_to_a_release_that_takes_no_sockets(site):
-    for machine in site.members[:3]:
-        archive = machine.root / "srv/old.tar.gz"
-        paths = ("pyconsul_agent", "pyproject.toml", "README.md", "LICENSE")
-        subprocess.run(
-            ["git", "archive", "-o", archive, "--prefix=old/", RELEASES["0.7.0"], *paths], cwd=ROOT, check=True
-        )
-        assert "to pyconsul 0.7.0" in machine.ok("pyconsul upgrade /srv/old.tar.gz")
-        assert machine.shown("NRestarts") == "0"
-        site.until_well()
 
 
 @pytest.mark.parametrize("fault", FAULTS)

@@ -5,9 +5,9 @@ import json
 from tests.sim.cluster_support import run_example
 
 
-def with_agents(scenario, version="1.10.11", **flags):
-    """Run `scenario(run)` with server1 and client1, which present `version`."""
-    run_example(scenario, servers=1, present_version=version, **flags)
+def with_agents(scenario, **flags):
+    """Run `scenario(run)` with server1 and client1."""
+    run_example(scenario, servers=1, **flags)
 
 
 async def send(run, path, body=None, *, node="server1", method="PUT"):

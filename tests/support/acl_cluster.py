@@ -123,3 +123,9 @@ def simulate(scenario):
 
     with World(seed=1) as world:
         return world.run(whole(ACLCluster(world)))
+
+
+def denial(reply):
+    """Return a status and text without the details that follow `Permission denied`."""
+    status, text = reply
+    return status, text.partition(":")[0] if text.startswith("Permission denied") else text

@@ -10,19 +10,8 @@ from pathlib import Path
 from tests.support import programs
 from tests.support.processes import ROOT
 
-RELEASES = {
-    "0.2.0": "ae7287f",
-    "0.3.0": "5589e9d",
-    "0.4.0": "e87416c",
-    "0.5.0": "ebe8146",
-    "0.6.0": "c814537",
-    "0.7.0": "dcf0a94",
-    "0.8.0": "9bcb8c6",
-    "0.9.0": "44236ce",
-    "0.10.0": "451a328",
-    "0.11.0": "c358b2c",
-}
-"""The commit of each release. Add a release when the work on the next one starts."""
+RELEASES = {"0.11.0": "c358b2c"}
+"""The commit of each release that may share a cluster with this one. Add a release when the next one's work starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
 
 

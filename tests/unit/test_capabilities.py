@@ -1,34 +1,29 @@
-"""Capabilities are read correctly from the gossip tags of each release and each Consul."""
+"""A server's features follow from its gossip tags."""
 
 import pytest
 
-from pyconsul_agent.capabilities import ANNOUNCED, Capability, capabilities_of
+from pyconsul_agent.capabilities import ANNOUNCED, server_has
+from pyconsul_agent.serf.consul import parse_server
+from pyconsul_agent.structs.member import Member
 
-TAGS_OF_0_4_0 = {"build": "1.10.11:", "pyconsul": "0.4.0", "pyconsul_can": "expiry,prefixes,vips,meshfields"}
-TAGS_OF_0_5_0 = {"build": "1.10.11:", "pyconsul": "0.5.0", "pyconsul_can": "expiry,prefixes,vips,meshfields,problems"}
+ROWS = ("system_metadata", "virtual_ips", "pre_votes")
+SERVER_TAGS = {"role": "consul", "dc": "dc1", "id": "a", "port": "8300", "vsn": "2", "raft_vsn": "3"}
 
 
 @pytest.mark.parametrize(
     ("tags", "expected"),
     [
-        ({"build": "1.8.7:abc"}, set()),
-        ({"build": "1.16.4:abc"}, {Capability.PEERING, Capability.VIRTUAL_IPS}),
-        ({"build": "1.21.0:abc"}, {Capability.PEERING, Capability.VIRTUAL_IPS, Capability.PRE_VOTE}),
-        ({"build": "1.10.11:"}, {Capability.PRE_VOTE}),
-        ({"build": "1.10.11:", "pyconsul": "0.3.0"}, {Capability.PRE_VOTE, Capability.REPORTS}),
-        ({"build": "garbage", "pyconsul": "1"}, {Capability.PRE_VOTE}),
+        ({"build": "1.8.7:abc"}, ()),
+        ({"build": "1.10.11:"}, ROWS[:1]),
+        ({"build": "1.16.4:abc"}, ROWS[:2]),
+        ({"build": "1.21.0:abc"}, ROWS),
+        ({"build": "1.10.11:", "pyconsul": "0.11.0"}, ROWS),
     ],
 )
-def test_older_agent_has_only_its_own_capabilities(tags, expected):
-    assert capabilities_of(tags) - {Capability.SYSTEM_METADATA} == expected
-    assert (Capability.SYSTEM_METADATA in capabilities_of(tags)) == (tags["build"] != "1.8.7:abc")
+def test_consul_has_the_features_of_its_release_and_pyconsul_has_all(tags, expected):
+    server = parse_server(Member(name="s1", address="10.0.0.1", port=8301, tags=SERVER_TAGS | tags))
+    assert tuple(row for row in ROWS if server_has(server, row)) == expected
 
 
-@pytest.mark.parametrize(("release", "tags"), [((0, 4, 0), TAGS_OF_0_4_0), ((0, 5, 0), TAGS_OF_0_5_0)])
-def test_enrolled_server_has_all_capabilities_of_its_release(release, tags):
-    expected = {capability for capability in Capability if capability.value.release <= release}
-    assert capabilities_of(tags | {"proof": "nonce"}) == expected
-
-
-def test_released_capability_names_are_still_announced():
-    assert set(TAGS_OF_0_5_0["pyconsul_can"].split(",")) <= set(ANNOUNCED)
+def test_names_that_0_11_0_reads_are_still_announced():
+    assert set(ANNOUNCED) >= {"expiry", "prefixes", "vips", "meshfields", "problems", "sync", "orphans"}

@@ -1,7 +1,7 @@
 // Drives an agent with Consul's Go client and reports each step as a line of JSON.
 //
-// Usage: drive VERSION, with CONSUL_HTTP_ADDR and a management token in CONSUL_HTTP_TOKEN. VERSION is the agent's
-// present_version. ../go_client.py starts the clusters and sets the other variables that it expects.
+// Usage: drive, with CONSUL_HTTP_ADDR and a management token in CONSUL_HTTP_TOKEN. ../go_client.py starts the cluster
+// and sets the other variables that it expects.
 //
 // `drive hold KEY` only holds a lock, and prints "held" and then "lost".
 package main
@@ -33,8 +33,8 @@ func main() {
 		hold(os.Args[2])
 		return
 	}
-	if len(os.Args) != 2 {
-		log.Fatal("usage: drive VERSION")
+	if len(os.Args) != 1 {
+		log.Fatal("usage: drive [hold KEY]")
 	}
 	client = must(api.NewClient(api.DefaultConfig()))
 	node = must(client.Agent().NodeName())
@@ -49,14 +49,12 @@ func main() {
 	run("query", queries)
 	run("acl", acls)
 	run("operator", operator)
-	if os.Args[1] == "1.22" {
-		run("txn", laterTransactions)
-		run("service", laterServices)
-		run("session", sessionChecks)
-		run("query", failoverTargets)
-		run("acl", laterACLs)
-		run("operator", laterOperator)
-	}
+	run("txn", laterTransactions)
+	run("service", laterServices)
+	run("session", sessionChecks)
+	run("query", failoverTargets)
+	run("acl", laterACLs)
+	run("operator", laterOperator)
 }
 
 // hold takes a lock with the default options, which never retry the query that watches it.

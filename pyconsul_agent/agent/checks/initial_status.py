@@ -22,8 +22,6 @@ class Origin(enum.Enum):
     """Where a check's definition comes from."""
 
     REQUEST = enum.auto()
-    STATUS_REQUEST = enum.auto()
-    """A request whose `Status` also applies to an existing check, if it differs from that of the old definition."""
     FILE = enum.auto()
     DATA_DIR = enum.auto()
 
@@ -81,12 +79,10 @@ def initial_status(check: CheckType, service_id: str, origin: Origin, past: Past
 def _continued_status(check: CheckType, origin: Origin, running: RunningCheck, now_unix: float) -> CheckStatus:
     """Return the status of a check that replaces a running one. compat: Consul always starts the TTL again."""
     current = running.current
-    if origin is Origin.STATUS_REQUEST and check.status not in ("", running.definition.status):
-        return CheckStatus(check.status)
     if check.ttl <= 0:
         return CheckStatus(current.status, current.output)
     ttl_s = seconds(check.ttl)
-    is_request = origin in (Origin.REQUEST, Origin.STATUS_REQUEST)
+    is_request = origin is Origin.REQUEST
     is_heartbeat_request = is_request and ttl_s <= HEARTBEAT_TTL_S_MAX
     if current.report is None:
         # Some programs never report, and repeat their registration instead.

@@ -86,7 +86,7 @@ _CONFIG_KEY_FLAGS: tuple[tuple[str, Kind | Literal["duration-text"], str, str], 
     ("node-meta", "pairs", "node_meta", "Node metadata, as key:value. May be given several times."),
     ("non-voting-server", "bool", "read_replica", "Consul Enterprise only. This flag has no effect."),
     ("pid-file", "string", "pid_file", "File to write the process ID to."),
-    ("present-version", "string", "present_version", "Consul version to emulate: 1.10.11, 1.16.4, 1.22 or latest."),
+    ("present-version", "string", "present_version", "Consul version to report: 1.10.11, 1.16.4, 1.22 or latest."),
     (
         "primary-gateway",
         "strings",

@@ -110,7 +110,7 @@ def _join_token(context: Context, options: Options, role: str) -> str:
 
 
 def _join_flags(options: Options) -> Iterator[str]:
-    """Yield the flags that another machine needs to find this cluster and to behave like it."""
+    """Yield the flags that another machine needs to find this cluster."""
     host = options.resolved.advertise
     defaults = Ports()
     yield (
@@ -122,5 +122,3 @@ def _join_flags(options: Options) -> Iterator[str]:
         yield f"-datacenter {options.datacenter}"
     if (domain := options.domain.strip(".")) != "consul":
         yield f"-domain {domain}"
-    if options.present_version:
-        yield f"-present-version {options.present_version}"

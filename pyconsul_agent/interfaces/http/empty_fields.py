@@ -1,4 +1,4 @@
-"""Adds the JSON fields that Consul 1.16.4 shows even when they are empty (`Presented.empty_peer_fields`)."""
+"""Adds the JSON fields that Consul 1.16.4 shows even when they are empty."""
 
 from __future__ import annotations
 

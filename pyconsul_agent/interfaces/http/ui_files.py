@@ -52,14 +52,13 @@ class File(Record):
 class UIFiles:
     """Serves every path under `content_path`. Unknown paths get the HTML page, which does its own routing.
 
-    `settings` is passed to the page. `since` is the `Last-Modified` value of the built-in files, or empty for none.
+    `settings` is passed to the page.
     """
 
     def __init__(
-        self, content_path: str = "/ui/", *, since: str, settings: Mapping[str, object] | None = None, folder: str = ""
+        self, content_path: str = "/ui/", *, settings: Mapping[str, object] | None = None, folder: str = ""
     ) -> None:
         self.content_path = f"/{content_path.strip('/')}/".replace("//", "/")
-        self.date_headers = {"Last-Modified": since} if since else {}
         self._folder = _resolve_path(folder) if folder else None
         self._settings = json.dumps(settings or {}, separators=(",", ":"))
         self._index_html = b""
@@ -116,9 +115,8 @@ class UIFiles:
         )
 
     def _response(self, body: bytes, content_type: str, cache_control: str) -> Response:
-        headers = {"Accept-Ranges": "bytes", **self.date_headers}
-        if self.date_headers or cache_control == CACHE_FOREVER:
-            # Browsers only cache heuristically if there is a Last-Modified date.
+        headers = {"Accept-Ranges": "bytes"}
+        if cache_control == CACHE_FOREVER:  # browsers cache nothing else, because there is no Last-Modified date
             headers["Cache-Control"] = cache_control
         return Response(200, body, content_type, headers)
 

@@ -833,9 +833,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "agent-unobserved": Kind(
         severity=UNKNOWN,
-        when="a member runs Consul or [needs an upgrade](earlier-releases.md#while-machines-run-030), so "
-        "its health cannot be fully checked",
-        action="Check that agent's log directly, or upgrade it to this release.",
+        when="a member runs Consul, so its health cannot be checked",
+        action="Check that agent's log directly, or move it to pyconsul.",
     ),
     "nodes-hidden": Kind(
         severity=UNKNOWN,

@@ -49,8 +49,7 @@ STORED_NAMES = (
     "AuthMethod",
 )
 NO_ADDRESS_ERROR = "must provide a Vault Address (or VAULT_ADDR) that starts with http:// or https://"
-DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h"}
-NEWER_DEFAULTS: Mapping[str, Any] = {"RootCertTTL": "87600h"}
+DEFAULT_CONFIG: Mapping[str, Any] = {"IntermediateCertTTL": "8760h", "LeafCertTTL": "72h", "RootCertTTL": "87600h"}
 FILE_SETTINGS = {"privatekeyfile": "PrivateKey", "rootcertfile": "RootCert"}
 """Maps each `connect.ca_config` key that specifies a file to the key under which the file's content is stored."""
 VAULT_ENV_VARS = {

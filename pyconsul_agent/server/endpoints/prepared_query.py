@@ -9,7 +9,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.acl.rules import WRITE
-from pyconsul_agent.capabilities import REFERENCE_GATE, VersionGate
+from pyconsul_agent.capabilities import OPEN_GATE, VersionGate
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
@@ -143,7 +143,7 @@ class PreparedQueries(StoreService):
         remote: RemoteCaller,
         tokens: TokenResolver,
         log: Log,
-        gate: VersionGate = REFERENCE_GATE,
+        gate: VersionGate = OPEN_GATE,
     ) -> None:
         super().__init__(store, blocking)
         self._version_gate = gate

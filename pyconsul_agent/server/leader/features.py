@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.capabilities import (
-    Capability,
+    parse_version,
     servers_lacking,
 )
 from pyconsul_agent.env.log import Log
@@ -17,7 +17,7 @@ from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, NODE_INDEXES, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.raft import Configuration
-from pyconsul_agent.version import Presented, presented_for_release
+from pyconsul_agent.version import ConsulRelease, consul_release
 
 POLL_INTERVAL_S = 5.0
 
@@ -48,7 +48,7 @@ class FeatureEnabler:
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""
         for feature in self._missing_features():
-            versions = {server.id: presented_for_release(server.build) for server in self._servers()}
+            versions = {server.id: consul_release(server.build) for server in self._servers()}
             knows_all_versions = all(server.id in versions for server in self._raft_configuration().servers or ())
             if knows_all_versions and all(
                 feature in self._supported_features(version) for version in versions.values()
@@ -68,10 +68,10 @@ class FeatureEnabler:
         unknown_servers = [
             server.address for server in self._raft_configuration().servers or () if server.id not in known_servers
         ]
-        return sorted(servers_lacking(known_servers.values(), Capability.VIRTUAL_IPS) + unknown_servers)
+        return sorted(servers_lacking(known_servers.values(), "virtual_ips") + unknown_servers)
 
     async def enable_virtual_ips(self) -> None:
-        """Enable virtual IPs even though the presented Consul version lacks them. Raises RPCError."""
+        """Enable virtual IPs even if the Consul version that the servers report lacks them. Raises RPCError."""
         for feature in (VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS):
             if not feature_enabled_index(self._store.tables, feature):
                 await self._enable(feature)
@@ -87,11 +87,11 @@ class FeatureEnabler:
     def _missing_features(self) -> list[str]:
         return [
             feature
-            for feature in self._supported_features(self._config.presented)
+            for feature in self._supported_features(consul_release(parse_version(self._config.build) or ()))
             if not feature_enabled_index(self._store.tables, feature)
         ]
 
-    def _supported_features(self, version: Presented) -> list[str]:
+    def _supported_features(self, version: ConsulRelease) -> list[str]:
         has_virtual_ips = version.virtual_ips and self._config.connect_enabled
         mesh_features = [VIRTUAL_IPS, GATEWAY_VIRTUAL_IPS] if has_virtual_ips else []
         return mesh_features + ([NODE_INDEXES] if version.node_indexes else [])

@@ -58,7 +58,7 @@ class IntentionMigration:
         proposer: Proposer,
         log: Log,
         *,
-        connect_enabled: Callable[[], bool],
+        connect_enabled: bool,
         is_primary: bool,
         servers: Callable[[], Iterable[ServerInfo]],
     ) -> None:
@@ -75,7 +75,7 @@ class IntentionMigration:
         Raises RPCError if a write fails.
         """
         tables = self._store.tables
-        if not self._connect_enabled() or in_config_entries(tables):
+        if not self._connect_enabled or in_config_entries(tables):
             return
         if not self._is_primary and len(tables.intentions):
             self._log.warn("intentions from before Consul 1.9 are kept as they are and cannot be changed")

@@ -1,7 +1,7 @@
 """The quota of one server: it measures its own headroom and, on the leader, admits or refuses growth.
 
 The decision is made before a write is proposed. The log and the state machine know nothing about the quota, so servers
-that run Consul or an older release apply exactly the same entries.
+that run Consul apply exactly the same entries.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from typing import Any, TypeVar, cast
 
-from pyconsul_agent.record import Record, fields, is_record, replace
+from pyconsul_agent.record import Record, fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
@@ -43,16 +43,14 @@ class DecodeResult:
         self.errors: list[str] = []
 
 
-def decode(target_type: type[T], value: object, *, newer_fields: bool = True) -> tuple[T, list[str]]:
+def decode(target_type: type[T], value: object) -> tuple[T, list[str]]:
     """Build a struct from plain JSON values. Return it with the keys that were not used.
 
-    Without `newer_fields`, fields that Consul 1.10 lacks count as unused. Raises ValueError with Consul's message.
+    Raises ValueError with Consul's message.
     """
     outcome = DecodeResult()
     try:
-        result = _Decoder(outcome, _WEAK_RULES if newer_fields else _WEAK_LEGACY_RULES).struct(
-            target_type, value, "", 0
-        )
+        result = _Decoder(outcome, _WEAK_RULES).struct(target_type, value, "", 0)
     except _Problems as error:
         raise ValueError(str(error)) from None
     if outcome.errors:
@@ -97,12 +95,12 @@ def _fold_name(name: str) -> str:
 
 
 @cache
-def _go_fields(struct_type: type, newer_fields: bool = True) -> dict[str, _Field]:
+def _go_fields(struct_type: type) -> dict[str, _Field]:
     hints = typing.get_type_hints(struct_type)
     return {
         _fold_name(field.metadata["wire"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(struct_type)
-        if field.metadata["wire"] and (newer_fields or not field.metadata.get("own"))
+        if field.metadata["wire"]
     } | {
         _fold_name(field.metadata["alias"]): _Field(field.name, field.metadata["wire"], hints[field.name])
         for field in fields(struct_type)
@@ -362,7 +360,6 @@ _WEAK_RULES = _DecodeRules(
     opaque=convert_untyped,
     unset=lambda form: {},
 )
-_WEAK_LEGACY_RULES = replace(_WEAK_RULES, fields=lambda form: _go_fields(form, newer_fields=False))
 
 
 # --- the types of files -------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from conformance.dns.replies import packet
-from tests.support.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, denial, rule, simulate
 
 AGENTS, KEYS = rule("agent_prefix", "", "read"), rule("key_prefix", "", "write")
 
@@ -66,7 +66,7 @@ def test_failed_token_lookups_are_not_cached():
         secret = await server.token(AGENTS)
         server.node.kill()
         for _ in range(2):
-            assert await client.said("GET /v1/agent/self", token=secret) == (403, "Permission denied")
+            assert denial(await client.said("GET /v1/agent/self", token=secret)) == (403, "Permission denied")
         server.node.start()
         await asyncio.sleep(10)
         assert await request_status(client, secret) == 200
@@ -195,7 +195,7 @@ def test_policy_removed_from_cached_role_does_not_trigger_down_policy():
         assert await request_status(client, secret) == 200
         await server.ok(f"PUT /v1/acl/role/{role['ID']}", {"Name": "r"})
         await asyncio.sleep(31)
-        assert await client.said("GET /v1/agent/self", token=secret) == (403, "Permission denied")
+        assert denial(await client.said("GET /v1/agent/self", token=secret)) == (403, "Permission denied")
 
     simulate(scenario)
 
@@ -235,7 +235,8 @@ def test_secondary_survives_primary_outage_and_catches_up(copies_tokens):
         await asyncio.sleep(10)
         await primary.revoke(used_secret)
         await asyncio.sleep(130)
-        assert await secondary.said("PUT /v1/kv/a", token=used_secret) == (403, "ACL not found")
+        status, text = await secondary.said("PUT /v1/kv/a", token=used_secret)
+        assert status == 403 and text.endswith("ACL not found")
 
     simulate(scenario)
 

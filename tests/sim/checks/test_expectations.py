@@ -9,7 +9,6 @@ from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.structs.versioned_fields import drop_unsupported_fields, unsupported_field_error
-from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.sim.single import register, send, with_agents
 from tests.sim.versioned_fields_support import restart
@@ -49,7 +48,7 @@ def test_catalog_returns_expectations_to_all_readers():
             (row,) = await run.json("client1", f"/v1/health/service/db{query}")
             assert [check["Definition"] for check in row["Checks"]] == [DEFINITION, {"HTTP": URL}]
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 def test_all_routes_reject_invalid_expectation():
@@ -74,11 +73,10 @@ def test_all_routes_reject_invalid_expectation():
     with_agents(scenario)
 
 
-@pytest.mark.parametrize("version", PRESENTABLE_VERSIONS)
-def test_catalog_rejects_expectations_with_consul_server(version):
+def test_catalog_rejects_expectations_with_consul_server():
     request = decode(RegisterRequest, {"Node": "ext", "Checks": [ROW]})
     servers = [SimpleNamespace(name="ours", build=(1, 10, 11), is_ours=True)]
-    gate = VersionGate(PRESENTABLE_VERSIONS[version], lambda: servers)
+    gate = VersionGate(lambda: servers)
     assert drop_unsupported_fields(request, gate) == request
     servers.append(SimpleNamespace(name="theirs", build=(1, 22, 0), is_ours=False))
     assert unsupported_field_error(request, gate) == "Expect is not supported by server theirs, which is Consul"

@@ -396,13 +396,15 @@ def test_write_preserves_external_node_markers(enabled):
     with_target(scenario, external_checks={"enabled": enabled})
 
 
-def test_udp_check_is_rejected_if_catalog_drops_address():
+def test_udp_check_is_rejected_if_catalog_drops_address(monkeypatch):
+    monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # without our tag, it counts as Consul
+
     async def scenario(run, target):
         await asyncio.sleep(5)
         check = {"CheckID": "a", "Definition": {"UDP": f"{TARGET}:53"}}
         body = {"Node": "ext", "Address": TARGET, "NodeMeta": EXTERNAL, "Check": check}
         status, text = await send(run, "/v1/catalog/register", body)
-        assert status == 500 and "udp needs present_version" in text
+        assert status == 500 and "udp" in text and "Consul" in text
 
     with_target(scenario, present_version="1.10.11")
 

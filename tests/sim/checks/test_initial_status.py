@@ -145,8 +145,7 @@ def test_restart_revives_no_report_that_has_ended(end):
     with_agent(scenario)
 
 
-@pytest.mark.parametrize(("version", "expected"), [("1.16.4", "warning"), ("latest", "passing")])
-def test_only_a_different_status_changes_an_existing_check(version, expected):
+def test_only_a_different_status_changes_an_existing_check():
     async def scenario(api):
         await define(api, "check", ttl="1h", status="critical")
         await report(api)
@@ -154,9 +153,9 @@ def test_only_a_different_status_changes_an_existing_check(version, expected):
             await define(api, "check", **fields)
             assert status(api) == "passing"
         await define(api, "check", ttl="1h", status="warning")
-        assert status(api) == expected
+        assert status(api) == "passing"
 
-    with_agent(scenario, present_version=version)
+    with_agent(scenario)
 
 
 @pytest.mark.parametrize("source", ["check", "service"])

@@ -1,7 +1,5 @@
 """Local health, and how the agent's routes read the checks in a registration."""
 
-import pytest
-
 from tests.support.acl_cluster import rule, simulate
 
 REGISTER = "PUT /v1/agent/service/register"
@@ -22,14 +20,13 @@ def test_local_health_counts_node_checks_but_shows_them_only_with_node_read():
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("version", "number"), [("1.16.4", 2), ("latest", 1)])
-def test_check_is_numbered_before_checks_only_with_latest(version, number):
+def test_check_is_numbered_before_checks_only_with_latest():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         checks = {"Check": {"Name": "single", "TTL": "1h"}, "Checks": [{"TTL": "1h"}]}
         await api.ok(REGISTER, {"Name": "web", "Port": 80, "Connect": {"SidecarService": checks}, **checks})
         rows = await api.ok("GET /v1/agent/checks")
-        assert {rows[f"service:{name}:{number}"]["Name"] for name in ("web", "web-sidecar-proxy")} == {"single"}
+        assert {rows[f"service:{name}:1"]["Name"] for name in ("web", "web-sidecar-proxy")} == {"single"}
 
     simulate(scenario)
 

@@ -22,4 +22,4 @@ def test_each_change_of_status_is_logged_once():
         assert re.findall(r"Check is now (\w+).*closed", log) == ["critical"]
         assert re.findall(r"Check is now (\w+).*job", log) == ["passing", "warning", "critical"]
 
-    with_agents(scenario, "")
+    with_agents(scenario)

@@ -174,7 +174,7 @@ def test_seed_is_deterministic_across_processes():
     lines = set()
     for hash_seed in ("0", "77"):
         run = subprocess.run(
-            [sys.executable, "-m", "pyconsul_agent.simulate", "--seed", "3", "--profile", "quick"],
+            [sys.executable, "-m", "pyconsul_agent.sim", "--seed", "3", "--profile", "quick"],
             cwd=ROOT, env={**os.environ, "PYTHONHASHSEED": hash_seed}, capture_output=True, text=True, check=False,
         )  # fmt: skip
         assert run.returncode == 0, run.stdout + run.stderr

@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from pyconsul_agent import simulate
+from pyconsul_agent.sim import __main__ as simulate
 from tests.support import journal_run
 from tests.support.tiers import fresh_seeds, seed_params
 from tests.support.watching import paths

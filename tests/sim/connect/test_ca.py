@@ -17,7 +17,7 @@ from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN, INTERNAL_INTENTION_UPSTREAMS
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
-from tests.support.acl_cluster import ROOT, rule, simulate
+from tests.support.acl_cluster import ROOT, denial, rule, simulate
 
 HOURLY = {**ON, "ca_config": {"leaf_cert_ttl": "1h"}}
 QUIET = {name: {"gossip_interval": "30s", "probe_interval": "60s"} for name in ("gossip_lan", "gossip_wan")}
@@ -50,7 +50,7 @@ def test_client_caches_leaf_per_token_while_authorized():
         assert issuing.load_key(first["PrivateKeyPEM"]).public_key() == chain(first)[0].public_key()
         await server.change(token, rule("service", "web", "read"))
         await asyncio.sleep(40)
-        assert await client.said(LEAF, token=token) == (403, "Permission denied")
+        assert denial(await client.said(LEAF, token=token)) == (403, "Permission denied")
         assert "PRIVATE" not in (await client.said(ROOTS))[1] + "".join(site.log)
 
     simulate(scenario)

@@ -45,17 +45,14 @@ def test_defaults_are_merged_at_registration_and_on_change(on_client):
     simulate(scenario)
 
 
-@pytest.mark.parametrize(
-    ("version", "config", "interval"), [("1.10.11", LOCAL_CONFIG, ""), ("1.22", MERGED_CONFIG, "9s")]
-)
-def test_newer_versions_merge_proxy_without_destination_id(version, config, interval):
+def test_newer_versions_merge_proxy_without_destination_id():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         await api.ok("PUT /v1/config", GLOBAL)
         proxy, check = {**PROXY, "DestinationServiceName": "web"}, {"TCP": "127.0.0.1:1", "Interval": "9s"}
         await api.ok(REGISTER, {"Name": "p", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy, "Check": check})
-        assert (await api.ok("GET /v1/agent/service/p"))["Proxy"]["Config"] == config
-        assert (await api.ok("GET /v1/agent/checks"))["service:p"]["Interval"] == interval
+        assert (await api.ok("GET /v1/agent/service/p"))["Proxy"]["Config"] == MERGED_CONFIG
+        assert (await api.ok("GET /v1/agent/checks"))["service:p"]["Interval"] == "9s"
 
     simulate(scenario)
 

@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from tests.sim.single import send, with_agents
 
 PATH = "/v1/connect/intentions"
@@ -22,8 +20,7 @@ REJECTED_QUERIES = {
 }
 
 
-@pytest.mark.parametrize("version", ["1.16.4", "1.22"])
-def test_newer_versions_accept_default_partition_in_name(version):
+def test_newer_versions_accept_default_partition_in_name():
     async def scenario(run):
         async def read(target):
             status, text = await send(run, f"{PATH}/{target}", method="GET")
@@ -43,7 +40,7 @@ def test_newer_versions_accept_default_partition_in_name(version):
         assert await send(run, f"{PATH}/exact?{pair}", method="DELETE") == (200, "true")
         assert await read(f"check?{pair}") == {"Allowed": True}
 
-    with_agents(scenario, version, connect={"enabled": True})
+    with_agents(scenario, connect={"enabled": True})
 
 
 def test_match_is_keyed_by_requested_name():

@@ -6,8 +6,6 @@ import pytest
 
 from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
-from pyconsul_agent.structs.config_kinds import CONSUL_1_10_KINDS
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
@@ -224,25 +222,4 @@ def test_intentions_and_entries_replicate_to_secondary():
         await primary.ok("DELETE /v1/config/service-intentions/db")
         assert not await allowed()
 
-    simulate(scenario)
-
-
-def test_secondary_requests_only_kinds_older_primary_supports(monkeypatch):
-    list_all, rejected_kinds = ConfigEntries.list_all, []
-
-    def as_earlier(self, request, store, watch, *, caller):
-        if newer_kinds := [kind for kind in request.kinds or () if kind not in CONSUL_1_10_KINDS]:
-            rejected_kinds.append(newer_kinds)
-            raise RPCError(f"invalid config entry kind: {newer_kinds[0]}")
-        return list_all(self, request, store, watch, caller=caller)
-
-    async def scenario(site):
-        primary = await site.server(connect=ON)
-        await primary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
-        api = await start_secondary(site, primary)
-        await asyncio.sleep(5)
-        assert (await api.ok("GET /v1/config/service-defaults/db"))["Protocol"] == "http"
-        assert rejected_kinds
-
-    monkeypatch.setattr(ConfigEntries, "list_all", as_earlier)
     simulate(scenario)

@@ -9,7 +9,6 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.plan import EmptyNonTerminal, NodeLookup, NoSuchName, ServiceLookup, plan
 from pyconsul_agent.interfaces.dns.recursor import Recursor
-from pyconsul_agent.version import DEFAULT, REFERENCE
 from pyconsul_agent.wire import dns
 from tests.sim.cluster_support import run_example
 from tests.sim.dns_support import DNS_PORT, query_dns, resolve_addresses
@@ -19,8 +18,7 @@ from tests.support.acl_cluster import rule, simulate
 FLAGS = {"servers": 1, "ports": {"dns": DNS_PORT}}
 
 
-@pytest.mark.parametrize("presented", [REFERENCE, DEFAULT])
-def test_locality_names_parse_without_shadowing_consul_names(presented):
+def test_locality_names_parse_without_shadowing_consul_names():
     names = {
         "web.service.local": ServiceLookup("web", "", "local"),
         "v1.web.service.tagged": ServiceLookup("web", "v1", "tagged"),
@@ -38,7 +36,7 @@ def test_locality_names_parse_without_shadowing_consul_names(presented):
         "web.tagged": EmptyNonTerminal("dc1"),
         **dict.fromkeys(("web.local.dc2", "web.nearest.a.b", "local.a.b.dc"), NoSuchName()),
     }
-    config = DNSConfig(presented=presented)
+    config = DNSConfig()
     assert {name: plan(f"{name}.consul.", dns.SRV, config) for name in names} == names
 
 

@@ -182,7 +182,7 @@ def test_restarted_survivor_fails_fast_without_nxdomain(use_cache):
         await run.alive()
         assert [await resolve_addresses(run, name) for name in (left.name, "client1")] == [[7], [7]]
 
-    run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": use_cache}, present_version="1.16.4")
+    run_example(scenario, ports={"dns": DNS_PORT}, dns_config={"use_cache": use_cache})
 
 
 @pytest.mark.heavy_variants

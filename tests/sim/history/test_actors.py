@@ -3,11 +3,11 @@
 import asyncio
 import json
 from types import SimpleNamespace
+from unittest.mock import ANY
 
 import pytest
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.record import set_frozen_fields
 from pyconsul_agent.sim.cluster import HTTP_PORT
 from pyconsul_agent.structs.raft import EntryType
 from pyconsul_agent.wire.raft import decode_chunk_info
@@ -122,26 +122,6 @@ def test_actor_search_reports_unattributed_changes():
     simulate(scenario)
 
 
-def test_selectors_unsupported_by_older_server_are_rejected():
-    async def scenario(site):
-        api = await site.server()
-        blocking = api.node.server._dispatcher._endpoints["History.Changes"]
-        run = blocking.run
-
-        async def as_before(request):
-            set_frozen_fields(reply := await run(request), knows_actors=False)
-            return reply
-
-        set_frozen_fields(blocking, run=as_before)
-        assert await get_changes(api, "kind=node") != []
-        for query in ("actor=unknown", "kind=acl", "op=delete", "since=2026-01-01T00:00:00Z"):
-            status, text = await api.said(f"GET /v1/changes?{query}")
-            assert status == 500 and "older release" in text
-        site.log.clear()
-
-    simulate(scenario)
-
-
 def test_rows_include_changed_fields_and_check_output():
     async def scenario(site):
         api = await site.server()
@@ -202,7 +182,7 @@ def test_intention_change_has_actor_and_can_be_rolled_back():
         assert await get_changes(api, f"index={index}&wait=1s") == []
         _, deny_row = await get_changes(api, "kind=config&type=service-intentions&name=tax&values")
         assert deny_row["Fields"] == [{"Name": "Sources.checkout", "Old": "allow", "New": "deny"}]
-        assert deny_row["Entry"] == await api.ok("GET /v1/config/service-intentions/tax")
+        assert deny_row["Entry"] | {"Hash": ANY} == await api.ok("GET /v1/config/service-intentions/tax")
         assert await api.ok(f"PUT /v1/config?cas={deny_row['Index']}", deny_row["Previous"]["Entry"]) is True
         assert (await api.ok(f"GET {exact}"))["Action"] == "allow"
         assert await get_changes(api, "kind=config", token=await api.token(rule("service", "web", "read"))) == []

@@ -50,7 +50,7 @@ def test_instance_health_includes_sidecar_and_node_checks():
         checks_by_id, _, of_nodes = await failing()
         assert (checks_by_id["web-1"], checks_by_id["web-2"], of_nodes) == ([], ["listens"], ["disk"])
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 def test_node_without_services_wakes_summary_query():
@@ -65,7 +65,7 @@ def test_node_without_services_wakes_summary_query():
         await asyncio.sleep(1)
         assert [check["Name"] for check in watch.result()["NodeChecks"]] == ["up"]
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 @pytest.mark.heavy
@@ -164,7 +164,7 @@ def test_client_reports_own_lag_and_leader_commits():
         times = [point["Time"] for point in leader_history["Points"]]
         assert times == list(range(times[0], times[-1] + 1, 10))
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 def test_recorder_keeps_one_hour_of_peak_lag():
@@ -191,4 +191,4 @@ def test_topology_resolves_redirects_and_keeps_other_upstreams():
         await send(run, "/v1/config", {"Kind": "service-resolver", "Name": "db", "Redirect": {"Service": "new-db"}})
         assert (await callers("db"), await callers("new-db")) == ([], ["web"])
 
-    with_agents(scenario, "1.16.4")
+    with_agents(scenario)

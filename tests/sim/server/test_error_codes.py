@@ -4,7 +4,6 @@ import pytest
 
 from pyconsul_agent.error_codes import CODE_HEADER, ErrorCode, has_code
 from pyconsul_agent.errors import LivenessUnknown, NoLeader, RPCError, Unsupported, received_error
-from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.server.endpoints import key_expiry
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.msgpack import decode
@@ -12,7 +11,7 @@ from tests.support.acl_cluster import simulate
 
 
 def test_reworded_error_keeps_its_code_through_a_client_agent(monkeypatch):
-    monkeypatch.setattr(tags, "ANNOUNCED", ())
+    monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # without our tag, it counts as Consul
     monkeypatch.setattr(key_expiry, "EXPIRY_UNSUPPORTED", "new wording")
 
     async def scenario(site):

@@ -250,7 +250,7 @@ def test_restore_beyond_the_quota_succeeds_and_is_reported():
 
 def test_server_makes_room_before_and_after_it_restores_a_snapshot(monkeypatch):
     async def scenario(site):
-        api = await site.server()
+        api = await site.server(connect={"enabled": False})  # the cached roots would stay
         await api.ok("PUT /v1/kv/state", LARGE)
         archive = (await api.ask("GET /v1/snapshot")).body
         for _ in range(3):

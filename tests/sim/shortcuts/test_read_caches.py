@@ -221,7 +221,7 @@ def compare_responses(seed, monkeypatch):
                     )
 
     acls = ACLS | {"enable_key_list_policy": seed % 3 == 2}
-    example(scenario, acl=acls, present_version="1.16.4", translate_wan_addrs=True, log_level="warn")
+    example(scenario, acl=acls, translate_wan_addrs=True, log_level="warn")
     assert counts[200] > 500 and counts[403] and counts["translated"]
 
 

@@ -30,21 +30,7 @@ def test_newer_fields_round_trip_and_defaults_are_filterable():
         assert json.dumps(COOKIE) in json.dumps(await run.json("client1", "/v1/config/service-resolver/a"))
         assert await run.json("client1", "/v1/config/jwt-provider") == []
 
-    with_agents(scenario, "1.16.4")
-
-
-def test_reference_version_rejects_newer_fields():
-    async def scenario(run):
-        status, text = await send(
-            run, "/v1/config", {"Kind": "service-defaults", "Name": "a", "MutualTLSMode": "strict"}
-        )
-        assert status == 400 and 'invalid config key "MutualTLSMode"' in text
-        assert await send(run, "/v1/config/jwt-provider", method="GET") == (
-            500,
-            "invalid config entry kind: jwt-provider",
-        )
-
-    with_agents(scenario, "1.10.11")
+    with_agents(scenario)
 
 
 @pytest.mark.parametrize(
@@ -79,4 +65,4 @@ def test_empty_blocks_sent_by_nomad_do_not_count_as_newer_fields(service, part):
 )
 def test_entry_validation_matches_consul(kind, fields, words):
     with pytest.raises(RPCError, match=words):
-        validate_entry(decode_entry({"Kind": kind, "Name": "a", **fields}))
+        validate_entry(decode_entry({"Kind": kind, "Name": "global" if kind == "proxy-defaults" else "a", **fields}))

@@ -1,8 +1,6 @@
-"""Errors whose words differ between Consul 1.10.11 and 1.16.4, at a server and through a client agent."""
+"""Errors in the words of Consul 1.16.4, at a server and through a client agent."""
 
 import json
-
-import pytest
 
 from tests.sim.single import send, with_agents
 
@@ -17,66 +15,56 @@ NO_PORT = "no port provided for sidecar_service and none left in the configured 
 
 
 def error_cases(intention):
-    """The path and body of a PUT, with the texts of 1.10.11 and 1.16.4. `intention` is the ID of a stored one."""
+    """The path and body of a PUT, with its error. `intention` is the ID of a stored one."""
     yield (
         f"/v1/catalog/deregister?token={WEB}",
         {"Node": "ext", "CheckID": "c"},
-        "Unknown check 'c'",
         "Unknown check ID 'c'",
     )
     yield (
         f"/v1/txn?token={WEB}",
         [{"Check": {"Verb": "set", "Check": ORPHAN}}],
-        "Unknown service 's' for check 'c'",
         "Unknown service ID 's' for check ID 'c'",
     )
     yield (
         "/v1/txn?token=root",
         [{"Service": {"Verb": "set", "Node": "ext", "Service": {"ID": "s"}}}],
-        "Must provide service name with ID",
         "Must provide service name (Service.Service) when service ID is provided",
     )
     yield (
         "/v1/agent/service/register?token=root",
         {"Name": "p", "Kind": "connect-proxy"},
-        f"2 errors occurred:\n{NO_DESTINATION}\t* Port or SocketPath must be set for a Connect proxy\n\n",
         "Validation failed: 2 errors occurred:\n"
         f"\t* Port or SocketPath must be set for a connect-proxy\n{NO_DESTINATION}\n",
     )
     yield (
         "/v1/agent/service/register?token=root",
         {"Name": "second", "Port": 2, "Connect": {"SidecarService": {}}},
-        f"Bad request: Invalid SidecarService: {NO_PORT}",
         NO_PORT,
     )
     yield (
         f"/v1/connect/intentions/{intention}?token=root",
         {"SourceName": "web", "DestinationName": "other", "Action": "allow"},
-        "Cannot modify DestinationNS or DestinationName for an intention once it exists.",
         "Cannot modify Destination partition/namespace/name for an intention once it exists.",
     )
     yield (
         "/v1/connect/intentions/exact?source=a/b/c&destination=db&token=root",
         {"Action": "allow"},
-        "source \"a/b/c\" is invalid: input can contain at most one '/'",
         'Invalid SourceNS "b": Namespaces is a Consul Enterprise feature',
     )
     yield (
         "/v1/acl/token?token=root",
         {"ExpirationTTL": "1h", "ExpirationTime": "2099-01-01T00:00:00Z"},
-        "Token Expiration TTL and Token Expiration Time cannot both be set",
         "Token Expiration TTL and Expiration Time cannot both be set",
     )
     yield (
         "/v1/acl/token?token=root",
         {"SecretID": "x"},
-        "Invalid Token: SecretID is not a valid UUID",
         "Invalid Token: SecretID - not a valid UUID",
     )
     yield (
         "/v1/acl/token?token=root",
         {"SecretID": f"{RESERVED_ID_PREFIX}42"},
-        f"Invalid Token: UUIDs with the prefix '{RESERVED_ID_PREFIX}' are reserved for SecretID",
         f'Invalid Token: SecretID - UUIDs with the prefix "{RESERVED_ID_PREFIX}" are reserved',
     )
     for owner in ("token", "role"):
@@ -86,11 +74,10 @@ def error_cases(intention):
         ):
             start = f"{subject} has an invalid name. Only"
             body = {"Name": "r", **identity} if owner == "role" else identity
-            yield f"/v1/acl/{owner}?token=root", body, f"{start} {CHARACTERS}", f"{start} lowercase {CHARACTERS}"
+            yield f"/v1/acl/{owner}?token=root", body, f"{start} lowercase {CHARACTERS}"
 
 
-@pytest.mark.parametrize(("version", "is_later"), [("", False), ("1.10.11", False), ("1.16.4", True), ("1.22", True)])
-def test_error_messages_match_presented_version(version, is_later):
+def test_error_messages_match_consul():
     async def scenario(run):
         async def written(path, body, **options):
             status, text = await send(run, f"{path}?token=root", body, **options)
@@ -104,13 +91,10 @@ def test_error_messages_match_presented_version(version, is_later):
         for node in ("server1", "client1"):
             first = {"Name": "first", "Port": 1, "Connect": {"SidecarService": {}}}
             await written("/v1/agent/service/register", first, node=node)
-            for path, body, reference, newer_text in error_cases(intention):
+            for path, body, expected in error_cases(intention):
                 status, text = await send(run, path, body, node=node)
                 text = json.loads(text)["Errors"][0]["What"] if status == 409 else text
-                assert text.removeprefix("rpc error making call: ") == (newer_text if is_later else reference), (
-                    node,
-                    path,
-                )
+                assert text.removeprefix("rpc error making call: ") == (expected), (node, path)
 
     ports = {"sidecar_min_port": 21000, "sidecar_max_port": 21000}
-    with_agents(scenario, version, acl=ACLS, connect={"enabled": True}, ports=ports)
+    with_agents(scenario, acl=ACLS, connect={"enabled": True}, ports=ports)

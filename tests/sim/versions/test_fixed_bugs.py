@@ -19,14 +19,11 @@ TXN = "PUT /v1/txn"
 NAS = {"Node": "nas", "Address": "10.9.0.1"}
 UPSERT = "PUT /v1/connect/intentions/exact?source={}&destination={}"
 AUTOPILOT = "/v1/operator/autopilot/configuration"
-DEFAULT_AND_LATEST = pytest.mark.parametrize("version", ["", "latest"])
-UNLESS_1_10_11 = pytest.mark.parametrize(("version", "is_fixed"), [("", True), ("latest", True), ("1.10.11", False)])
 
 
-@UNLESS_1_10_11
-def test_srv_target_is_in_the_queried_domain_and_answers_only_its_type(version, is_fixed):
+def test_srv_target_is_in_the_queried_domain_and_answers_only_its_type():
     async def scenario(site):
-        api = await site.server(present_version=version, alt_domain="corp", tokens={"default": ROOT})
+        api = await site.server(alt_domain="corp", tokens={"default": ROOT})
         await api.ok(REGISTER, {"Name": "web", "Address": "10.9.0.2", "Port": 80})
 
         async def answers(name, kind):
@@ -34,28 +31,26 @@ def test_srv_target_is_in_the_queried_domain_and_answers_only_its_type(version, 
 
         (record,) = await answers("_web._tcp.service.corp.", "SRV")
         target = record.data[-1]
-        assert target == ("0a090002.addr.dc1.corp." if is_fixed else "0a090002.addr.dc1.consul.")
+        assert target == ("0a090002.addr.dc1.corp.")
         assert len(await answers(target, "A")) == 1
-        assert len(await answers(target, "AAAA")) == (0 if is_fixed else 1)
+        assert len(await answers(target, "AAAA")) == (0)
 
     simulate(scenario)
 
 
-@UNLESS_1_10_11
-def test_check_in_a_service_definition_shows_its_timing(version, is_fixed):
+def test_check_in_a_service_definition_shows_its_timing():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         await api.ok(REGISTER, {"Name": "web", "Check": {"TCP": "10.0.0.11:80", "Interval": "9s", "Timeout": "2s"}})
         check = (await api.ok("GET /v1/agent/checks"))["service:web"]
-        assert (check["Interval"], check["Timeout"]) == (("9s", "2s") if is_fixed else ("", ""))
+        assert (check["Interval"], check["Timeout"]) == (("9s", "2s"))
 
     simulate(scenario)
 
 
-@DEFAULT_AND_LATEST
-def test_omitted_autopilot_thresholds_get_their_defaults(version):
+def test_omitted_autopilot_thresholds_get_their_defaults():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
 
         async def stored_after(update):
             await api.ok(f"PUT {AUTOPILOT}", update)
@@ -63,16 +58,15 @@ def test_omitted_autopilot_thresholds_get_their_defaults(version):
             keys = ("CleanupDeadServers", "LastContactThreshold", "MaxTrailingLogs", "ServerStabilizationTime")
             return [config[key] for key in keys]
 
-        assert await stored_after({"MinQuorum": 3}) == [version == "latest", "200ms", 250, "10s"]
+        assert await stored_after({"MinQuorum": 3}) == [True, "200ms", 250, "10s"]
         assert await stored_after({"CleanupDeadServers": False, "max_trailing_logs": 0}) == [False, "200ms", 0, "10s"]
 
     simulate(scenario)
 
 
-@DEFAULT_AND_LATEST
-def test_deleting_proxy_defaults_by_another_name_keeps_the_global_entry(version):
+def test_deleting_proxy_defaults_by_another_name_keeps_the_global_entry():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         await api.ok(CONFIG, HTTP_EVERYWHERE)
         refusal = 'invalid name ("web"), only "global" is supported'
         assert await api.said("DELETE /v1/config/proxy-defaults/web") == (500, refusal)
@@ -81,10 +75,9 @@ def test_deleting_proxy_defaults_by_another_name_keeps_the_global_entry(version)
     simulate(scenario)
 
 
-@DEFAULT_AND_LATEST
-def test_node_names_match_in_any_letter_case(version):
+def test_node_names_match_in_any_letter_case():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         for node in "abcd":
             check = {"Node": node.upper(), "Name": "up", "Status": "passing"}
             await api.ok(CATALOG, {"Node": node, "Address": "10.9.0.1", "Service": {"Service": "web"}, "Check": check})
@@ -120,10 +113,9 @@ def test_auth_methods_and_binding_rules_are_written_in_the_requested_datacenter(
 
 
 @pytest.mark.gate
-@DEFAULT_AND_LATEST
-def test_subset_of_an_external_service_is_reached_through_its_gateway(version):
+def test_subset_of_an_external_service_is_reached_through_its_gateway():
     async def scenario(site):
-        api = await site.server(present_version=version, **ON)
+        api = await site.server(**ON)
         for port in (1, 2):
             service = {"ID": f"db{port}", "Service": "db", "Port": port, "Meta": {"v": str(port)}}
             await api.ok(CATALOG, {"Node": "ext", "Address": "10.9.0.1", "Service": service})
@@ -142,10 +134,9 @@ def test_subset_of_an_external_service_is_reached_through_its_gateway(version):
     simulate(scenario)
 
 
-@DEFAULT_AND_LATEST
-def test_prepared_query_can_be_written_as_it_was_read(version):
+def test_prepared_query_can_be_written_as_it_was_read():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         created = await api.ok("POST /v1/query", {"Name": "web", "Service": {"Service": "web"}})
         (query,) = await api.ok(f"GET /v1/query/{created['ID']}")
         await api.ok(f"PUT /v1/query/{created['ID']}", query | {"Name": "shop"})
@@ -200,15 +191,14 @@ def test_transaction_accepts_the_second_names_of_check_durations():
     simulate(scenario)
 
 
-@DEFAULT_AND_LATEST
-def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
+def test_proxies_of_an_unreadable_service_are_denied():
     async def scenario(site):
-        server = await site.server(present_version=version, **ON)
-        api = await site.client(server, present_version=version)
+        server = await site.server(**ON)
+        api = await site.client(server)
         token = await api.token(rule("service_prefix", "web", "write"))
         for kind in ("connect", "ingress"):
             response = await api.ask(f"GET /v1/health/{kind}/db", token=token)
-            assert response.status == (403 if version == "latest" else 200)
+            assert response.status == (403)
             assert await api.ok(f"GET /v1/health/{kind}/web", token=token) == []
             assert (await api.resolve(packet({"name": f"db.{kind}.consul.", "type": "A"}))).rcode == dns.NXDOMAIN
         assert await api.ok("GET /v1/health/service/db", token=token) == []
@@ -216,28 +206,24 @@ def test_proxies_of_an_unreadable_service_are_denied_only_by_latest(version):
     simulate(scenario)
 
 
-@pytest.mark.parametrize(
-    ("version", "token", "rcode"),
-    [("", ROOT, dns.SERVFAIL), ("latest", ROOT, dns.NXDOMAIN), ("latest", "unknown-token", dns.SERVFAIL)],
-)
-def test_unknown_reverse_name_does_not_exist_if_latest_can_read_the_catalog(version, token, rcode):
+@pytest.mark.parametrize(("token", "rcode"), [(ROOT, dns.NXDOMAIN), ("unknown-token", dns.SERVFAIL)])
+def test_unknown_reverse_name_does_not_exist_if_latest_can_read_the_catalog(token, rcode):
     async def scenario(site):
-        api = await site.server(present_version=version, tokens={"dns": token})
+        api = await site.server(tokens={"dns": token})
         assert (await api.resolve(packet({"name": "9.0.9.10.in-addr.arpa.", "type": "PTR"}))).rcode == rcode
 
     simulate(scenario)
 
 
-@pytest.mark.parametrize(("version", "status"), [("", 200), ("latest", 500)])
-def test_intention_meta_that_would_be_dropped_is_refused_only_by_latest(version, status):
+def test_intention_meta_that_would_be_dropped_is_refused():
     async def scenario(site):
-        api = await site.server(present_version=version, **ON)
+        api = await site.server(**ON)
         sources = [{"Name": "web", "Action": "deny"}]
         await api.ok(CONFIG, {"Kind": "service-intentions", "Name": "db", "Meta": {"team": "a"}, "Sources": sources})
         await api.ok(UPSERT.format("web", "db"), {"Action": "allow", "Meta": {"team": "a"}})
         for destination in ("db", "new"):
             response = await api.ask(UPSERT.format("web", destination), {"Action": "allow", "Meta": {"team": "b"}})
-            assert response.status == status
+            assert response.status == 500
 
     simulate(scenario)
 
@@ -275,10 +261,9 @@ def test_grpc_service_gets_the_callers_certificate_unless_the_mesh_sanitizes_it(
 
 
 @pytest.mark.gate
-@DEFAULT_AND_LATEST
-def test_subset_behind_a_terminating_gateway_fails_over_and_back(version):
+def test_subset_behind_a_terminating_gateway_fails_over_and_back():
     async def scenario(site):
-        api = await site.server(present_version=version, **ON)
+        api = await site.server(**ON)
         subsets = {tag: {"Filter": f'"{tag}" in Service.Tags'} for tag in ("v1", "v2")}
         resolver = {"Subsets": subsets, "DefaultSubset": "v1", "Failover": {"v1": {"ServiceSubset": "v2"}}}
         await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "db", **resolver})
@@ -304,13 +289,12 @@ def test_subset_behind_a_terminating_gateway_fails_over_and_back(version):
     simulate(scenario)
 
 
-@UNLESS_1_10_11
-def test_auth_method_may_have_a_token_name_format(version, is_fixed):
+def test_auth_method_may_have_a_token_name_format():
     async def scenario(site):
-        api = await site.server(present_version=version)
+        api = await site.server()
         config = {"JWTValidationPubKeys": [public_pem(ec.generate_private_key(ec.SECP256R1()))]}
         method = {"Name": "ci", "Type": "jwt", "Config": config, "TokenNameFormat": "${auth_method_name}"}
-        assert (await api.ask("PUT /v1/acl/auth-method", method)).status == (200 if is_fixed else 400)
+        assert (await api.ask("PUT /v1/acl/auth-method", method)).status == (200)
 
     simulate(scenario)
 
@@ -333,10 +317,9 @@ def test_permissions_of_a_local_token_can_be_checked_from_another_datacenter():
 
 
 @pytest.mark.gate
-@DEFAULT_AND_LATEST
-def test_sidecar_has_the_endpoints_of_an_upstream_only_while_it_may_read_them(version):
+def test_sidecar_has_the_endpoints_of_an_upstream_only_while_it_may_read_them():
     async def scenario(site):
-        api = await site.server(present_version=version, **ON)
+        api = await site.server(**ON)
         await api.ok(REGISTER, {"Name": "db", "Port": 5432, "Connect": {"Native": True}})
         await api.ok(CONFIG, {"Kind": "service-resolver", "Name": "store", "Redirect": {"Service": "db"}})
         await api.ok(REGISTER, web(Upstreams=[{"DestinationName": "store", "LocalBindPort": 9000}]))

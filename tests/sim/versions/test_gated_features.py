@@ -3,8 +3,6 @@
 import asyncio
 import json
 
-import pytest
-
 from tests.sim.single import register, send, with_agents
 
 MANUAL = "/v1/internal/service-virtual-ip"
@@ -29,24 +27,22 @@ def test_manual_virtual_ip_moves_between_services():
         assert "more than 8" in await assign("one", *(f"1.1.1.{last}" for last in range(9)))
         assert (await run.json("client1", "/v1/discovery-chain/one"))["Chain"]["ManualVirtualIPs"] == ["1.1.1.1"]
 
-    with_agents(scenario, "1.16.4")
+    with_agents(scenario)
 
 
-def test_default_version_has_overview_but_no_manual_ips_or_namespaces():
+def test_agent_has_overview_but_no_namespaces():
     async def scenario(run):
         await register(run, Service={"Service": "web"}, Check={"Name": "c", "ServiceID": "web", "Status": "warning"})
         services = (await run.json("client1", "/v1/internal/ui/catalog-overview"))["Services"]
         assert {"Name": "web", "Total": 1, "Passing": 0, "Warning": 1, "Critical": 0} in services
-        assert "virtual IPs are off" in (await send(run, MANUAL, {"Service": "web", "ManualVIPs": ["1.1.1.1"]}))[1]
         for path in ("session/list", "catalog/gateway-services/g", "agent/connect/ca/leaf/web"):
             assert (await send(run, f"/v1/{path}?ns=team", method="GET"))[0] == 400, path
         assert (await send(run, "/v1/status/leader?ns=team", method="GET"))[0] == 200, "it has no namespace"
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
-@pytest.mark.parametrize(("version", "status"), [("", 200), ("1.16.4", 400)])
-def test_newer_entry_fields_are_accepted_by_default_and_rejected_in_1_16(version, status):
+def test_newer_entry_fields_are_accepted():
     def route(**filters):
         rule = {"Filters": UNSET | filters, "ResponseFilters": {"Headers": None}}
         return {"Kind": "http-route", "Name": "r", "Rules": [rule]}
@@ -57,7 +53,7 @@ def test_newer_entry_fields_are_accepted_by_default_and_rejected_in_1_16(version
         listeners = [{"Name": "l", "Port": 80, "Protocol": "http"}]
         gateway = {"Kind": "api-gateway", "Name": "g", "TLS": {"Enabled": False}, "Listeners": listeners}
         for entry in (router, route(), gateway):
-            assert (await send(run, "/v1/config", entry, node="client1"))[0] == status, entry["Kind"]
+            assert (await send(run, "/v1/config", entry, node="client1"))[0] == 200, entry["Kind"]
         for entry, key in (
             (route(JWT={"Providers": []}), "Filters.JWT"),
             (gateway | {"TLS": {"Enabled": True}}, "TLS"),
@@ -74,13 +70,13 @@ def test_newer_entry_fields_are_accepted_by_default_and_rejected_in_1_16(version
             (limited_gateway, '"MaxRequestHeadersKB": 128'),
             (limited_route, '"MaxConnections": 7'),
         ):
-            assert (await send(run, "/v1/config", entry, node="client1"))[0] == status, entry["Kind"]
+            assert (await send(run, "/v1/config", entry, node="client1"))[0] == 200, entry["Kind"]
             stored_json = json.dumps(await run.json("client1", f"/v1/config/{entry['Kind']}"))
-            assert (expected_text in stored_json and json.dumps(limits) in stored_json) == (status == 200)
+            assert expected_text in stored_json and json.dumps(limits) in stored_json
         routers = json.dumps(await run.json("client1", "/v1/config/service-router"))
-        assert (json.dumps(ANY_CASE) in routers) == (status == 200)
+        assert json.dumps(ANY_CASE) in routers
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
 def test_splits_may_share_a_destination_if_headers_or_partitions_differ():
@@ -96,4 +92,4 @@ def test_splits_may_share_a_destination_if_headers_or_partitions_differ():
         chain = (await run.json("client1", "/v1/discovery-chain/web"))["Chain"]
         assert [split["Weight"] for split in chain["Nodes"][chain["StartNode"]]["Splits"]] == [70, 30]
 
-    with_agents(scenario, "", connect={"enabled": True})
+    with_agents(scenario, connect={"enabled": True})

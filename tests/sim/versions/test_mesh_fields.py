@@ -8,7 +8,6 @@ import pytest
 
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.record import replace
-from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.config_requests import ConfigEntryListAllRequest
 from pyconsul_agent.structs.header_patterns import source_for_older_agents
@@ -20,7 +19,6 @@ from pyconsul_agent.structs.intention import (
     deny_if_unknown,
 )
 from pyconsul_agent.structs.intention_requests import IntentionMatchEntry, IntentionQueryMatch, IntentionQueryRequest
-from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field
 from tests.sim.xds_support import ON, REGISTER, open_subscription, web
@@ -63,7 +61,7 @@ ENTRIES = {
 
 
 @pytest.mark.gate
-def test_fields_are_accepted_until_older_server_joins(monkeypatch):
+def test_fields_are_accepted_until_older_consul_server_joins(monkeypatch):
     async def scenario(site):
         api = await site.server(**ON)
         client = await site.client(api)
@@ -77,24 +75,23 @@ def test_fields_are_accepted_until_older_server_joins(monkeypatch):
             (normalization(HeadersWithUnderscoresAction="DROP"), "must be one of ALLOW, REJECT_REQUEST, DROP_HEADER"),
         ):
             assert words in (await client.said(CONFIG, entry))[1]
-        monkeypatch.setattr(tags, "ANNOUNCED", ())
-        await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
+        monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # hides our tag, so this server is Consul
+        await site.agent("old", server=True, present_version="1.16.4", retry_join=[api.node.ip], **ON)
         exact = (
             "PUT /v1/connect/intentions/exact?source=b&destination=web",
             {"Permissions": header_permissions(Contains="a")},
         )
         for field, (line, body) in (*((name, (CONFIG, entry)) for name, entry in ENTRIES.items()), ("Contains", exact)):
             status, message = await client.said(line, body)
-            assert status == 400 and f"{field} is not supported by server old, which is an older pyconsul" in message
+            assert status == 400 and f"{field} is not supported by server old, which is Consul 1.16.4" in message
 
     simulate(scenario)
 
 
-@pytest.mark.parametrize("presented", [DEFAULT, PRESENTABLE_VERSIONS["1.22"]])
-def test_older_consul_server_blocks_fields_in_any_version(presented):
+def test_older_consul_server_blocks_fields():
     def refusal(build):
-        server = SimpleNamespace(name="c", build=build, is_ours=False, capabilities=frozenset())
-        return VersionGate(presented, lambda: [server]).refusal("later_mesh_fields", "Contains")
+        server = SimpleNamespace(name="c", build=build, is_ours=False)
+        return VersionGate(lambda: [server]).refusal("later_mesh_fields", "Contains")
 
     assert refusal((1, 16, 4)) == "Contains is not supported by server c, which is Consul 1.16.4"
     assert refusal((1, 20, 1)) is None
@@ -108,7 +105,7 @@ def test_older_agents_get_regex_instead_of_fields():
         await api.ok(CONFIG, header_intentions(Contains="a.", IgnoreCase=True))
         expected = IntentionHTTPHeaderPermission(name="x-role", regex=r"\C*[aA]\x2e\C*")
         call = client.node.agent.delegate.call
-        for partition in (None, "default"):  # as pyconsul 0.3.0 asks, and as Consul 1.16 does
+        for partition in (None, "default"):  # as Consul 1.10 asks, and as Consul 1.16 does
             match = IntentionQueryMatch(
                 type="destination", entries=(IntentionMatchEntry(partition=partition, name="web"),)
             )

@@ -108,16 +108,8 @@ def test_recursor_strategy_determines_query_order(strategy, asked):
     with_agents(scenario, ports={"dns": DNS_PORT}, recursors=recursors, dns_config={"recursor_strategy": strategy})
 
 
-@pytest.mark.parametrize(
-    ("version", "flags", "status"),
-    [
-        ("1.10.11", {}, 200),
-        ("1.10.11", {"disable_kv_key_validation": False}, 400),
-        ("1.22", {}, 400),
-        ("1.22", {"disable_kv_key_validation": True}, 200),
-    ],
-)
-def test_key_validation_follows_version_unless_configured(version, flags, status):
+@pytest.mark.parametrize(("flags", "status"), [({}, 400), ({"disable_kv_key_validation": True}, 200)])
+def test_key_validation_follows_version_unless_configured(flags, status):
     async def scenario(run):
         for key in ("%20a", "a%20", "a/%252e%252e/b"):
             assert (await send(run, f"/v1/kv/{key}"))[0] == status, key
@@ -125,16 +117,15 @@ def test_key_validation_follows_version_unless_configured(version, flags, status
         assert (await send(run, "/v1/txn", [{"KV": {"Verb": "delete", "Key": "a/../b"}}]))[0] == 200
         await run.put("server1", "a..b/c%20d/", "v")
 
-    with_agents(scenario, version, **flags)
+    with_agents(scenario, **flags)
 
 
-@pytest.mark.parametrize(("version", "statuses"), [("latest", [404, 200, 400]), ("1.22", [400, 400, 400])])
-def test_latest_validates_only_the_keys_that_it_stores(version, statuses):
+def test_agent_validates_only_the_keys_that_it_stores():
     async def scenario(run):
         replies = [await send(run, "/v1/kv/a%20", method=method) for method in ("GET", "DELETE", "PUT")]
-        assert [status for status, _ in replies] == statuses
+        assert [status for status, _ in replies] == [404, 200, 400]
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
 @pytest.mark.parametrize(("policy", "allowed"), [("", True), ("deny", False)])

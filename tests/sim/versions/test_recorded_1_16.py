@@ -139,7 +139,7 @@ def test_entries_chains_and_intentions_match_consul():
                     del actual[0]["Hash"]
                 assert actual == answer["body"], path
 
-    with_state("routes", scenario, present_version="1.16.4")
+    with_state("routes", scenario)
 
 
 def test_writes_are_stored_intact_with_consul_hash():
@@ -157,7 +157,7 @@ def test_writes_are_stored_intact_with_consul_hash():
             if getattr(row, "kind", "") != "bound-api-gateway":
                 assert hash_value(without_local_fields(row)) == row.hash, row
 
-    with_state("rich", scenario, present_version="1.16.4")
+    with_state("rich", scenario)
 
 
 def test_server_certificate_requires_stored_token():

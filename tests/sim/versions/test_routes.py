@@ -1,4 +1,4 @@
-"""Routes and parameters that came after Consul 1.10 and that every presented version has, in virtual time."""
+"""Routes and parameters that came after Consul 1.10, in virtual time."""
 
 import asyncio
 import json
@@ -54,14 +54,15 @@ def test_usage_reports_local_or_global_counts():
         usage = (await run.json("client1", "/v1/operator/usage?global"))["Usage"]
         assert (usage["dc1"], usage["dc2"]["Nodes"]) == (local_usage, 1)
 
-    with_agents(scenario, "1.16.4")
+    with_agents(scenario)
 
 
 def test_empty_peering_lists_support_blocking_queries():
     async def scenario(run):
         for path in ("/v1/peerings", "/v1/exported-services"):
+            index = (await run.ask("client1", "GET", path)).headers["x-consul-index"]
             started_at = run.world.loop.time()
-            assert await run.json("client1", path) == await run.json("client1", f"{path}?index=1&wait=5s") == []
+            assert await run.json("client1", f"{path}?index={index}&wait=5s") == []
             assert 5 <= run.world.loop.time() - started_at < 6
 
     with_agents(scenario)
@@ -96,7 +97,7 @@ def test_newer_routes_require_documented_permissions():
         assert [await run.json("client1", path + secret) for secret in ("root", services_token)] == [{"consul": []}, {}]
 
     tokens = {"initial_management": "root", "agent": "root"}
-    with_agents(scenario, "1.22", acl={"enabled": True, "default_policy": "deny", "tokens": tokens})
+    with_agents(scenario, acl={"enabled": True, "default_policy": "deny", "tokens": tokens})
 
 
 def test_merge_central_config_applies_and_tracks_defaults():
@@ -197,14 +198,6 @@ def test_query_fails_over_to_targets():
         result = await run.json("client1", "/v1/query/q/execute")
         assert (result["Datacenter"], result["Failovers"], len(result["Nodes"])) == ("dc2", 1, 1)
 
-    with_agents(scenario, "1.16.4")
-
-
-def test_failover_targets_error_names_required_version():
-    async def scenario(run):
-        assert "present_version 1.16.4" in (await create_failover_query(run, Targets=[{"Datacenter": "dc2"}]))[1]
-        assert (await create_failover_query(run, Targets=None))[0] == 200
-
     with_agents(scenario)
 
 
@@ -259,7 +252,8 @@ def test_follower_accepts_grpc_transfer_with_metadata_token():
 
         assert await run.load.process.call(lambda: call("anonymous")) == (
             b"2",
-            b"rpc error making call: Permission denied",
+            b"rpc error making call: Permission denied: anonymous token lacks permission 'operator:write'. "
+            b"The anonymous token is used implicitly when a request does not specify a token.",
         )
         assert await run.load.process.call(lambda: call("root")) == (b"0", bytes.fromhex("00 00000002 0801"))
         assert await another_leader(run, old) is target

@@ -20,18 +20,14 @@ def call(run, method, request):
     return client.process.call(lambda: client.agent.delegate.call(method, request))
 
 
-def test_unknown_token_is_error_only_in_newer_versions():
+def test_unknown_token_is_an_error():
     request = ACLTokenGetRequest(datacenter="dc1", token_id="none", token_id_type=BY_SECRET)
 
-    async def earlier(run):
-        assert (await call(run, TOKEN_READ, request)).token is None
-
-    async def later(run):
+    async def scenario(run):
         with pytest.raises(UnknownToken, match="token does not exist: ACL not found"):
             await call(run, TOKEN_READ, request)
 
-    with_agents(earlier, acl=ACLS)
-    with_agents(later, "1.16.4", acl=ACLS)
+    with_agents(scenario, acl=ACLS)
 
 
 def test_gateway_without_intentions_returns_empty_list():
@@ -52,13 +48,12 @@ def test_defaults_only_service_is_transparent_proxy_upstream():
             upstream.name for upstream in (await call(run, methods.INTERNAL_INTENTION_UPSTREAMS, request)).services
         ] == ["db"]
 
-    with_agents(scenario, "1.16.4")
+    with_agents(scenario)
 
 
-@pytest.mark.parametrize(("version", "port"), [("1.10.11", None), ("1.16.4", "8502")])
-def test_newer_server_publishes_grpc_port_in_catalog(version, port):
+def test_newer_server_publishes_grpc_port_in_catalog():
     async def scenario(run):
         [row] = await run.json("server1", "/v1/catalog/service/consul")
-        assert row["ServiceMeta"].get("grpc_port") == port
+        assert row["ServiceMeta"].get("grpc_port") == "8502"
 
-    with_agents(scenario, version, ports={"grpc": 8502})
+    with_agents(scenario, ports={"grpc": 8502})

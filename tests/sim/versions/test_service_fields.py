@@ -5,11 +5,8 @@ import asyncio
 import pytest
 
 from pyconsul_agent.config.sources import parse_file
-from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.structs.catalog import Locality, NodeService, ServicePort
+from pyconsul_agent.structs.catalog import Locality, ServicePort
 from pyconsul_agent.structs.checks import CheckType
-from pyconsul_agent.structs.methods import CATALOG_REGISTER
-from pyconsul_agent.structs.requests import RegisterRequest
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson, gojson_reader
 from tests.sim.dns_support import DNS_PORT, query_dns
@@ -55,7 +52,7 @@ def test_locality_and_ports_are_returned_and_persisted():
             reply = await query_dns(run, "server1", f"{name}.consul.", "SRV")
             assert [int.from_bytes(answer.data[0][4:], "big") for answer in reply.answers] == ports, name
 
-    with_agents(scenario, "1.22", ports={"dns": DNS_PORT})
+    with_agents(scenario, ports={"dns": DNS_PORT})
 
 
 def test_agent_and_catalog_reject_invalid_ports():
@@ -73,37 +70,14 @@ def test_agent_and_catalog_reject_invalid_ports():
             row = {"Node": "ext", "Address": "10.9.0.1", "Service": {"Service": "web", **fields}}
             assert text in (await send(run, "/v1/catalog/register", row))[1]
 
-    with_agents(scenario, "1.22")
-
-
-def test_older_version_rejects_or_drops_newer_fields():
-    async def scenario(run):
-        for path, body, text in (
-            ("agent/service/register", {"Name": "web", "Ports": PORTS}, "ports needs present_version 1.22"),
-            ("catalog/register", {"Locality": LOCALITY}, "locality needs present_version 1.16.4"),
-            ("txn", [{"Check": {"Verb": "set", "Check": SESSION_CHECK}}], "session_name needs present_version 1.22"),
-        ):
-            assert await send(run, f"/v1/{path}", body) == (
-                400,
-                f"Request decode failed: {text}, but this agent has 1.10.11",
-            )
-        service = NodeService(service="web", port=80, ports=(ServicePort(name="a", port=80, default=True),))
-        request = RegisterRequest(node="ext", address="10.9.0.1", locality=Locality(region="eu"), service=service)
-        client = run.nodes["client1"]
-        await client.process.call(lambda: client.agent.delegate.call(CATALOG_REGISTER, request))
-        (row,) = await run.json("server1", "/v1/health/service/web")
-        assert (row["Node"].get("Locality"), row["Service"].get("Ports"), row["Service"]["Port"]) == (None, None, 80)
-
     with_agents(scenario)
 
 
-def test_named_ports_in_config_require_supporting_version():
+def test_named_ports_and_locality_are_read_from_a_file():
     text = 'service { name = "web"\n ports = [{ name = "a", port = 80, default = true }]\n locality { zone = "z" } }'
     flags, _ = parse_file("web.hcl", text, "hcl")
-    (service,) = make_options(present_version="1.22", **flags).services
+    (service,) = make_options(**flags).services
     assert (service.ports, service.locality) == ((ServicePort(name="a", port=80, default=True),), Locality(zone="z"))
-    with pytest.raises(ConfigError, match=r"services\[0\]: ports needs present_version 1.22"):
-        make_options(present_version="1.16.4", **flags)
 
 
 def test_session_check_passes_while_named_session_exists():
@@ -128,7 +102,7 @@ def test_session_check_passes_while_named_session_exists():
         await register(run, Check={"CheckID": "d", "Status": "critical"})
         assert (await status(), await run.json("server1", "/v1/session/list")) == ("critical", [])
 
-    with_agents(scenario, "1.22")
+    with_agents(scenario)
 
 
 def test_failing_check_turns_warning_then_critical_at_thresholds():

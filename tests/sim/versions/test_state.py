@@ -7,7 +7,6 @@ import pytest
 
 from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import register, send, with_agents
-from tests.sim.versions_support import EACH_VERSION
 from tests.unit.state.fsm_opaque_support import EAST, proto
 
 MESH = {"connect": {"enabled": True}}
@@ -38,7 +37,7 @@ def test_sidecar_virtual_ip_is_stable_and_replicated():
         local.compare(None, [row.service for row in rows], [])
         assert local.services["web-sidecar-proxy"].in_sync
 
-    with_agents(scenario, "1.16.4", ports={"dns": DNS_PORT}, **MESH)
+    with_agents(scenario, ports={"dns": DNS_PORT}, **MESH)
 
 
 @pytest.mark.heavy
@@ -55,11 +54,10 @@ def test_features_wait_for_last_older_server_to_leave():
         await run.ask("server1", "PUT", "/v1/agent/leave", timeout_s=30)
         await run.cluster.until("features", lambda: len(metadata) == 3, 30)
 
-    with_agents(scenario, **MESH)
+    with_agents(scenario, present_version="1.10.11", **MESH)
 
 
-@EACH_VERSION
-def test_newer_versions_have_per_node_index(version, later):
+def test_agents_have_per_node_index():
     async def scenario(run):
         async def index(query=""):
             return int((await run.ask("client1", "GET", f"/v1/catalog/node/ext{query}")).headers["x-consul-index"])
@@ -68,13 +66,13 @@ def test_newer_versions_have_per_node_index(version, later):
         last_index = await index()
         await register(run, Node="other", Service={"Service": "web"})
         await send(run, "/v1/catalog/deregister", {"Node": "other"})
-        assert (await index() == last_index) is later
+        assert await index() == last_index
         changes = [
             ("register", {"Address": "10.9.0.1", "Service": {"Service": "db"}}),
             ("deregister", {"ServiceID": "db"}),
             ("register", {"Address": "10.9.0.2"}),
         ]
-        for verb, body in changes + ([("deregister", {})] if later else []):
+        for verb, body in [*changes, ("deregister", {})]:
             last_index = await index()
             watch = asyncio.create_task(index(f"?index={last_index}"))
             await asyncio.sleep(1)
@@ -83,7 +81,7 @@ def test_newer_versions_have_per_node_index(version, later):
             assert await watch > last_index
         assert not len(run.nodes["server1"].server.machine.store.tables.system_metadata), "Consul 1.8 has none"
 
-    with_agents(scenario, version, connect={"enabled": False})
+    with_agents(scenario, connect={"enabled": False})
 
 
 def test_peer_upstream_is_not_reported_as_divergence():
@@ -93,7 +91,7 @@ def test_peer_upstream_is_not_reported_as_divergence():
         await register(run, Service={"Service": "proxy", "Kind": "connect-proxy", "Port": 2, "Proxy": proxy})
         assert "Divergence" not in await run.json("server1", "/v1/status/diagnosis")
 
-    with_agents(scenario, "1.16.4", **MESH)
+    with_agents(scenario, **MESH)
 
 
 @pytest.mark.gate
@@ -110,8 +108,7 @@ def test_diagnosis_reports_newer_consul_only_after_a_write_that_diverges(monkeyp
     with_agents(scenario)
 
 
-@EACH_VERSION
-def test_newer_check_fields_are_never_rejected(version, later):
+def test_newer_check_fields_are_never_rejected():
     base_fields = {"TCP": "db:1"}
     definition = base_fields | {"TCPUseTLS": True, "UDP": "db:2", "OSService": "db", "H2PingUseTLS": True}
 
@@ -121,9 +118,9 @@ def test_newer_check_fields_are_never_rejected(version, later):
         assert (await send(run, "/v1/txn", [{"Check": {"Verb": "set", "Check": check | {"CheckID": "b"}}}]))[0] == 200
         for query in ("", "?index=1"):
             [instance] = await run.json("client1", f"/v1/health/service/db{query}")
-            assert [row["Definition"] for row in instance["Checks"]] == [definition if later else base_fields] * 2
+            assert [row["Definition"] for row in instance["Checks"]] == [(definition)] * 2
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
 @pytest.mark.gate

@@ -1,7 +1,6 @@
-"""`present_version` on whole agents in virtual time: what each version shows."""
+"""The reported version, and behavior that came after Consul 1.10, on whole agents in virtual time."""
 
 import asyncio
-import dataclasses
 import json
 from ipaddress import ip_address
 from urllib.parse import quote
@@ -13,13 +12,14 @@ from pyconsul_agent.wire.dns import NXDOMAIN
 from tests.sim.cluster_support import run_example
 from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import register, send, with_agents
-from tests.sim.versions_support import EACH_VERSION
 from tests.unit.app.unsupported_support import make_options
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(("given", "shown"), [("1.10.11", "1.10.11"), ("1.16.4", "1.16.4"), ("1.22", "1.22.0")])
-def test_clients_and_members_see_the_presented_version(given, shown):
+@pytest.mark.parametrize(
+    ("given", "shown"), [("", "1.22.0"), ("1.10.11", "1.10.11"), ("1.16.4", "1.16.4"), ("1.22", "1.22.0")]
+)
+def test_clients_and_members_see_the_reported_version(given, shown):
     async def scenario(run):
         agent_info = json.loads((await run.ask("client1", "GET", "/v1/agent/self")).body)
         assert (
@@ -39,69 +39,57 @@ def test_unsupported_version_error_lists_choices():
         make_options(present_version="1.9")
 
 
-@EACH_VERSION
-def test_newer_versions_return_404_for_unknown_check_or_service(version, later):
+def test_agents_return_404_for_unknown_check_or_service():
     async def scenario(run):
-        for path, status in (("check/pass", 500), ("check/deregister", 200), ("service/deregister", 200)):
-            assert (await send(run, f"/v1/agent/{path}/x"))[0] == (404 if later else status), path
+        for path in ("check/pass", "check/deregister", "service/deregister"):
+            assert (await send(run, f"/v1/agent/{path}/x"))[0] == (404), path
         orphan = {"Name": "x", "TTL": "1m", "ServiceID": "x"}
-        assert (await send(run, "/v1/agent/check/register", orphan))[0] == (404 if later else 500)
+        assert (await send(run, "/v1/agent/check/register", orphan))[0] == (404)
         await send(run, "/v1/agent/check/register", {"Name": "x", "TTL": "1m"})
         assert await send(run, "/v1/agent/check/pass/x") == await send(run, "/v1/agent/check/deregister/x") == (200, "")
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-@EACH_VERSION
-def test_newer_versions_allow_longer_txn_and_get_or_empty(version, later):
+def test_agents_allow_longer_txn_and_get_or_empty():
     async def scenario(run):
-        max_ops, write = 128 if later else 64, {"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}
+        max_ops, write = (128), {"KV": {"Verb": "set", "Key": "k", "Value": "dg=="}}
         assert [(await send(run, "/v1/txn", [write] * count))[0] for count in (max_ops, max_ops + 1)] == [200, 413]
         read_ops = [{"KV": {"Verb": "get-or-empty", "Key": key}} for key in ("k", "none")]
         for operations in (read_ops, [*read_ops, write]):
             reply = json.loads((await send(run, "/v1/txn", operations, node="client1"))[1])
-            if later:
-                actual = [(result["KV"]["Key"], result["KV"]["Value"]) for result in reply["Results"][:2]]
-                assert actual == [("k", "dg=="), ("none", None)]
-            else:
-                assert reply["Errors"][0]["What"] == 'unknown KV verb "get-or-empty"'
+            actual = [(result["KV"]["Key"], result["KV"]["Value"]) for result in reply["Results"][:2]]
+            assert actual == [("k", "dg=="), ("none", None)]
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-@EACH_VERSION
-def test_newer_versions_accept_datacenter_parameter(version, later):
+def test_agents_accept_datacenter_parameter():
     async def scenario(run):
         answer = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far")
-        assert (b"No path to datacenter" in answer.body) is later
+        assert b"No path to datacenter" in answer.body
         response = await run.ask("server1", "GET", "/v1/catalog/nodes?datacenter=far&dc=dc1")
-        assert response.status == (500 if later else 200)
+        assert response.status == (500)
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-@EACH_VERSION
-def test_newer_versions_filter_service_list(version, later):
+def test_agents_filter_service_list():
     async def scenario(run):
         await register(run, Service={"Service": "web", "Tags": ["metrics"]})
         await register(run, Service={"ID": "web2", "Service": "web", "Tags": ["other"]})
         path = "/v1/catalog/services?stale=&wait=120000ms&filter=" + quote('"metrics" in ServiceTags')
         first = await run.ask("client1", "GET", path)
-        assert json.loads(first.body) == (
-            {"web": ["metrics"]} if later else {"consul": [], "web": ["metrics", "other"]}
-        )
+        assert json.loads(first.body) == ({"web": ["metrics"]})
         watch = asyncio.create_task(run.json("client1", f"{path}&index={first.headers['x-consul-index']}"))
         await register(run, Service={"Service": "db", "Tags": ["metrics"]})
-        assert set(await watch) == ({"db", "web"} if later else {"consul", "db", "web"})
-        assert (await run.ask("client1", "GET", "/v1/catalog/services?filter=Bogus==1")).status == (
-            500 if later else 200
-        )
+        assert set(await watch) == ({"db", "web"})
+        assert (await run.ask("client1", "GET", "/v1/catalog/services?filter=Bogus==1")).status == (500)
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-@EACH_VERSION
-def test_newer_versions_add_dns_names_and_use_queried_domain(version, later):
+def test_agents_add_dns_names_and_use_queried_domain():
     async def scenario(run):
         await register(run, Service={"Service": "web", "Port": 80, "Connect": {"Native": True}})
         await send(run, "/v1/query", {"Name": "q", "Service": {"Service": "web"}}, method="POST")
@@ -116,15 +104,15 @@ def test_newer_versions_add_dns_names_and_use_queried_domain(version, later):
                 str(ip_address(record.data[0]))
                 for record in (await query_dns(run, "client1", f"{name}.consul.")).answers
             ]
-            assert actual == ([address] if later else []), name
+            assert actual == ([address]), name
         without = await query_dns(run, "client1", "consul.virtual.consul.")
-        assert (without.rcode, len(without.answers)) == (0 if later else NXDOMAIN, 0)
+        assert (without.rcode, len(without.answers)) == (0, 0)
         assert not (await query_dns(run, "client1", "web.virtual.peer1.consul.")).answers
         for name in ("web.service.far.dc", "web.service.dc1.dc1.dc", "far.dc"):
             assert (await query_dns(run, "client1", f"{name}.consul.")).rcode == NXDOMAIN, name
         assert not (await query_dns(run, "client1", "web.virtual.consul.", "AAAA")).answers
         for queried_domain in ("test.", "consul.") * 3:  # later replies of a server are prepared ones
-            domain = queried_domain if later else "consul."
+            domain = queried_domain
             reply = await query_dns(run, "server1", f"web.service.{queried_domain}", "SRV")
             assert reply.answers[0].data[1] == reply.additional[0].name == f"ext.node.dc1.{domain}"
             assert (await query_dns(run, "server1", queried_domain, "NS")).answers[0].data == (
@@ -134,49 +122,36 @@ def test_newer_versions_add_dns_names_and_use_queried_domain(version, later):
                 0
             ].name == f"0a090001.addr.{domain}"
 
-    with_agents(scenario, version, ports={"dns": DNS_PORT}, alt_domain="test", connect={"enabled": True})
+    with_agents(scenario, ports={"dns": DNS_PORT}, alt_domain="test", connect={"enabled": True})
 
 
-@EACH_VERSION
-def test_newer_versions_support_config_entry_cas_delete(version, later):
+def test_agents_support_config_entry_cas_delete():
     async def scenario(run):
         path = "/v1/config/service-defaults/web"
         await send(run, "/v1/config", {"Kind": "service-defaults", "Name": "web"})
         index = (await run.json("client1", path))["ModifyIndex"]
         for cas, expected in ((index + 1, ("false", 200)), (index, ("true", 404))):
             _, text = await send(run, f"{path}?cas={cas}", node="client1", method="DELETE")
-            assert (text, (await run.ask("client1", "GET", path)).status) == (expected if later else ("{}", 404))
+            assert (text, (await run.ask("client1", "GET", path)).status) == (expected)
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-@pytest.mark.parametrize(("version", "later"), [("1.10.11", False), ("1.22", True)])
-def test_http_edge_cases_match_presented_version(version, later):
+def test_http_edge_cases_match_consul():
     async def scenario(run):
         for family in ("catalog", "health"):
-            assert len(await run.json("client1", f"/v1/{family}/service/consul?peer=p")) == (0 if later else 1)
-        assert await run.json("client1", "/v1/catalog/gateway-services/x") == ([] if later else None)
-        assert ("x-consul-index" in (await run.ask("client1", "GET", "/v1/coordinate/node/x")).headers) is later
-        assert (await run.ask("client1", "GET", "/v1/agent/metrics?format=prometheus")).status == (
-            200 if later else 415
-        )
+            assert len(await run.json("client1", f"/v1/{family}/service/consul?peer=p")) == (0)
+        assert await run.json("client1", "/v1/catalog/gateway-services/x") == ([])
+        assert "x-consul-index" in (await run.ask("client1", "GET", "/v1/coordinate/node/x")).headers
+        assert (await run.ask("client1", "GET", "/v1/agent/metrics?format=prometheus")).status == (200)
 
-    with_agents(scenario, version)
+    with_agents(scenario)
 
 
-def test_latest_has_every_row_and_1_22_keeps_its_exceptions():
-    def missing_rows(name):
-        presented = make_options(present_version=name).presented
-        return [row.name for row in dataclasses.fields(presented) if row.metadata and not getattr(presented, row.name)]
-
-    assert missing_rows("latest") == []
-    assert len(missing_rows("1.22")) == 30
-
-
-def test_latest_names_its_version_in_node_metadata():
+def test_agent_names_its_version_in_node_metadata():
     async def scenario(run):
         await run.offer("client1", "web", 80)  # this syncs the node
         node = (await run.json("client1", "/v1/catalog/node/client1"))["Node"]
         assert node["Meta"]["consul-version"] == "1.22.0"
 
-    with_agents(scenario, "latest")
+    with_agents(scenario)

@@ -14,7 +14,6 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_api_gateway import HTTPFilters
 from pyconsul_agent.structs.config_effect import required_feature
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
-from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire import xds
 from pyconsul_agent.wire.protobuf import bytes_field, number_field
 from tests.sim.xds_support import ON, REGISTER, fetch_resources, open_subscription
@@ -446,7 +445,7 @@ def test_route_invalid_for_envoy_is_rejected():
     ],
 )
 def test_newer_fields_are_rejected_with_consul_1_16_server(entry, part):
-    gate = VersionGate(DEFAULT, lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
+    gate = VersionGate(lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     refusal = gate.refusal(*required_feature(decode_entry(entry)))
     assert refusal == (f"{part} is not supported by server c, which is Consul 1.16.4" if part else None)
 

@@ -203,14 +203,11 @@ def test_hostname_instance_is_omitted_from_endpoints():
     simulate(scenario)
 
 
-@pytest.mark.parametrize(
-    ("version", "ports"), [("1.10.11", {}), ("1.22", {"Port": 8502, "Ports": {"Plaintext": 8502, "TLS": -1}})]
-)
-def test_xds_info_matches_presented_version(version, ports):
+def test_xds_info_matches_presented_version():
     async def scenario(site):
-        xds_info = (await (await site.server(**ON, present_version=version)).ok("GET /v1/agent/self"))["xDS"]
+        xds_info = (await (await site.server(**ON)).ok("GET /v1/agent/self"))["xDS"]
         assert xds_info.pop("SupportedProxies")["envoy"]
-        assert xds_info == ports
+        assert xds_info == {"Port": 8502, "Ports": {"Plaintext": 8502, "TLS": -1}}
 
     simulate(scenario)
 

@@ -9,7 +9,6 @@ from conformance.differences.envoy import is_allowed
 from conformance.differences.xds_stream import Stream
 from pyconsul_agent.agent.proxy_watch import ProxyWatch
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.serf import consul
 from pyconsul_agent.wire import xds
 from pyconsul_agent.xds import clusters
 from tests.sim.xds_support import ON, PUBLIC, REGISTER, SIDECAR, web
@@ -150,7 +149,7 @@ def test_default_allow_makes_all_readable_services_upstreams():
 @pytest.mark.gate
 def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
     async def scenario(site):
-        api = await site.server(**ON)
+        api = await site.server(**ON, present_version="1.10.11")
         await register_with_sidecar(api, "api")
         await api.ok(REGISTER, {"Name": "egress", "Kind": "terminating-gateway", "Port": 8443})
         await api.ok(CONFIG, {"Kind": "terminating-gateway", "Name": "egress", "Services": [{"Name": "billing"}]})
@@ -173,10 +172,11 @@ def test_virtual_ips_are_enabled_and_backfilled_on_first_use():
 @pytest.mark.heavy
 def test_older_server_blocks_virtual_ips(monkeypatch):
     async def scenario(site):
-        api = await site.server(**ON)
+        flags = {**ON, "present_version": "1.10.11"}
+        api = await site.server(**flags)
         with monkeypatch.context() as old_version_patch:
-            old_version_patch.setattr(consul, "ANNOUNCED", ())
-            old = await site.agent("old", server=True, retry_join=[api.node.ip], **ON)
+            old_version_patch.setattr("pyconsul_agent.server.core.VERSION", "")  # Consul has no tag of ours
+            old = await site.agent("old", server=True, retry_join=[api.node.ip], **flags)
         await register_with_sidecar(api, "api")
         await intend(api, "api")
         await api.ok(REGISTER, web(Mode="transparent"))
@@ -193,11 +193,13 @@ def test_older_server_blocks_virtual_ips(monkeypatch):
     simulate(scenario)
 
 
-def test_version_1_10_11_assigns_no_virtual_ips():
+def test_server_that_reports_1_10_11_assigns_virtual_ips_only_for_transparent_mode():
     async def scenario(site):
         api = await site.server(**ON, present_version="1.10.11")
-        await api.ok(REGISTER, web(Mode="transparent"))
+        await api.ok(REGISTER, web())
         assert await virtual_ip(api, "web") is None
+        await api.ok(REGISTER, web(Mode="transparent"))
+        assert await virtual_ip(api, "web") == "240.0.0.1"
 
     simulate(scenario)
 

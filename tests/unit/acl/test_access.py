@@ -73,10 +73,11 @@ def test_tree_delete_requires_write_on_whole_prefix():
     assert not may("delete", b"a/x")
 
 
-def test_hidden_service_has_empty_proxy_list():
+def test_proxies_of_a_hidden_service_are_denied():
     access = ACCESS_BY_METHOD["Health.ServiceNodes"]
     assert enforce(access, DENY_ALL, ServiceSpecificRequest(service_name="web"))
-    assert not enforce(access, DENY_ALL, ServiceSpecificRequest(service_name="web", connect=True))
+    with pytest.raises(PermissionDenied):
+        enforce(access, DENY_ALL, ServiceSpecificRequest(service_name="web", connect=True))
     assert enforce(access, MANAGE_ALL, ServiceSpecificRequest(service_name="web", ingress=True))
 
 

@@ -46,7 +46,7 @@ class Names:
     ("check", "kind", "problem"),
     [
         (CheckType(udp="h:1", interval=TEN), "udp", None),
-        (CheckType(udp="h:1"), "udp", "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks"),
+        (CheckType(udp="h:1"), "udp", "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks"),
         (CheckType(os_service="ssh.service", interval=TEN), "os_service", None),
         (CheckType(os_service="--help", interval=TEN), "os_service", "os_service must be the name of a systemd unit"),
         (CheckType(python="a.b:c", interval=TEN), "python", None),

@@ -23,7 +23,7 @@ TEN = duration(10)
         (CheckType(alias_service="x"), None),
         (CheckType(alias_service="x", interval=TEN), None),
         (CheckType(ttl=TEN, interval=TEN), "Interval and TTL cannot both be specified"),
-        (CheckType(http="http://x"), "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks"),
+        (CheckType(http="http://x"), "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks"),
         (CheckType(alias_service="x", tcp="y:1", interval=TEN), "Interval cannot be set for Alias checks"),
         (CheckType(alias_service="x", ttl=TEN), "TTL must be not be set for Alias checks"),
         (CheckType(), "TTL must be > 0 for TTL checks"),

@@ -17,7 +17,6 @@ from pyconsul_agent.errors import ConfigError, NetError, NoLeader
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable
-from pyconsul_agent.version import PRESENTABLE_VERSIONS
 from pyconsul_agent.watch.plan import Request
 from tests.support.loops import run_async, run_sim
 from tests.support.platforms import needs_proc
@@ -281,16 +280,12 @@ def test_local_fetcher_passes_path_query_and_token_to_handler():
     assert request.headers == {"x-consul-token": "secret"}
 
 
-@pytest.mark.parametrize(
-    ("version", "page"),
-    [("1.10.11", "options.html"), ("1.16.4", "config/config-files"), ("1.22", "config/config-files")],
-)
-def test_oversized_body_error_links_to_presented_version(version, page):
+def test_oversized_body_error_links_to_the_setting():
     async def handler(request):
         return Response(200)
 
     route = Route("/v1/kv/", (("PUT", handler),), ANYONE, body_bytes_max=1)
-    pipeline = Pipeline(RouteTable([route]), Rules(presented=PRESENTABLE_VERSIONS[version]), Recorder())
+    pipeline = Pipeline(RouteTable([route]), Rules(), Recorder())
     answer = run_sim(1, lambda _: ask_in_process(pipeline, "PUT", "/v1/kv/a", body=b"12"))
     assert answer.status == 413
-    assert answer.body.decode().endswith(f"/agent/{page}#kv_max_value_size.")
+    assert answer.body.decode().endswith("/agent/config/config-files#kv_max_value_size.")

@@ -13,9 +13,8 @@ def create_token(agent, rules):
     return agent.client.acl.create_token(policies=[policy.name]).secret
 
 
-@pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
-def test_hidden_keys_are_logged_once_per_prefix_but_missing_keys_are_not(version, caplog):
-    with sync.Agent(acl=ACL, present_version=version) as agent:
+def test_hidden_keys_are_logged_once_per_prefix_but_missing_keys_are_not(caplog):
+    with sync.Agent(acl=ACL) as agent:
         for prefix in ("a/", "b/", "c/"):
             agent.kv.put(f"{prefix}key", "1")
         with sync.Consul(agent.url, token=create_token(agent, 'key_prefix "own/" { policy = "read" }')) as client:

@@ -124,13 +124,12 @@ def create_token(agent, rules):
     return agent.client.acl.create_token(policies=[policy.name])
 
 
-@pytest.mark.parametrize("version", ["1.10.11", "1.16.4"])
 @pytest.mark.parametrize("rules", ["", READ + 'key "shop/database/password" { policy = "deny" }'])
-def test_unreadable_keys_raise_permission_denied(version, rules):
+def test_unreadable_keys_raise_permission_denied(rules):
     class Settings(BaseSettings):
         database: Database = Database()
 
-    with sync.Agent(acl=ACL, present_version=version) as agent:
+    with sync.Agent(acl=ACL) as agent:
         agent.kv.put("shop/database/host", "db")
         agent.kv.put("shop/database/password", "secret")
         with sync.Consul(agent.url, token=create_token(agent, rules).secret) as client:
@@ -280,7 +279,7 @@ def test_keys_that_match_no_field_are_not_decoded_or_compared(client):
         assert (settings.value.capacity, settings.value.color, settings.value.limits) == (2, "red", {"a": 3})
 
 
-@pytest.mark.consul(acl=ACL, present_version="1.16.4")
+@pytest.mark.consul(acl=ACL)
 def test_hidden_key_raises_permission_denied_only_if_model_could_use_it(consul):
     class Limits(BaseModel):
         limits: dict[str, int] = Field(default_factory=dict)

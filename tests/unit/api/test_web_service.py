@@ -221,7 +221,7 @@ async def test_in_flight_update_does_not_undo_deregistration(consul, word):
 
 async def test_extra_checks_are_registered_and_restored(consul):
     checks = [Check.ttl("1h", id="database")]
-    service = WebService("web", url=consul.url, checks=checks, connect=True)
+    service = WebService("web", id="web", port=80, url=consul.url, checks=checks, connect=True)
     async with service.lifespan():
         for _ in range(2):
             assert set(await service.consul.agent.checks()) == {"service:web", "database"}

@@ -38,16 +38,9 @@ def start(outcomes, **flags):
 
 
 @pytest.mark.parametrize("key", KEYS)
-@pytest.mark.parametrize("version", ["", "1.16.4", "latest"])
-def test_join_is_retried_until_a_member_responds(key, version):
-    attempts, reasons, _ = start([REFUSED] * 40 + [1], server=True, present_version=version, **{key: ["peer"]})
+def test_join_is_retried_until_a_member_responds(key):
+    attempts, reasons, _ = start([REFUSED] * 40 + [1], server=True, **{key: ["peer"]})
     assert (attempts, reasons) == (41, [])
-
-
-@pytest.mark.parametrize("key", KEYS)
-def test_failed_join_stops_the_start_as_1_10(key):
-    with pytest.raises(JoinFailed, match="connection refused"):
-        start(REFUSED, server=True, present_version="1.10.11", **{key: ["peer"]})
 
 
 def test_server_that_is_alone_keeps_warning():

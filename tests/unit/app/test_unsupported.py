@@ -121,7 +121,7 @@ def test_registration_fails_without_free_sidecar_port():
         assert await put("/v1/agent/service/register", {"Name": "other", "Port": 21000}) == (200, "")
         status, text = await put("/v1/agent/service/register", body)
         reason = "no port provided for sidecar_service and none left in the configured range [21000, 21000]"
-        assert (status, text) == (500, f"Bad request: Invalid SidecarService: {reason}")
+        assert (status, text) == (500, reason)
         assert set(agent.state.live_services()) == {"other"}
 
     run(scenario, ports={"sidecar_max_port": 21000})

@@ -45,13 +45,14 @@ class Site:
 
     def token(self, rules):
         acl = self.agent.client.acl
-        policy = acl.create_policy(f"p{len(acl.policies(token=ROOT))}", rules, token=ROOT)
+        number = 1 + sum(policy.name.startswith("p") for policy in acl.policies(token=ROOT))
+        policy = acl.create_policy(f"p{number}", rules, token=ROOT)
         return acl.create_token(policies=[policy.name], token=ROOT).secret
 
 
 @contextmanager
 def open_site(root):
-    with Agent(acl=ACL, connect={"enabled": True}) as agent:
+    with Agent(acl=ACL, disable_kv_key_validation=True) as agent:
         yield Site(agent, root)
 
 

@@ -288,19 +288,18 @@ def test_namespace_is_refused_only_for_namespaced_objects(agent, request_line, s
     assert (b"Enterprise feature" in response.body) == (status == 400)
 
 
-def test_renaming_a_token_keeps_its_lists_and_says_so(agent):
+def test_renaming_a_token_keeps_its_lists(agent):
     accessor = acl("token create -service-identity web")["AccessorID"]
     code, out, err = run(f"acl token update -id {accessor} -description renamed")
     assert code == 0
     assert "web (Datacenters: all)" in out
-    assert err.startswith("Kept the token's policies")
+    assert err == ""
 
 
 @pytest.mark.parametrize(
     ("kind", "created", "updated", "removed"),
     [
-        ("token", "-node-identity n:dc1", "-service-identity b", "node identities: n (Datacenter: dc1)"),
-        ("token", "-service-identity a", "-merge-policies", "service identities: a (Datacenters: all)"),
+        ("token", "-service-identity a", "-service-identity b", "service identities: a (Datacenters: all)"),
         (
             "role",
             "-name moved -service-identity a:x",

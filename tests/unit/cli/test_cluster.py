@@ -145,18 +145,6 @@ def test_removal_shows_plan_in_dry_run_and_before_prompt(run):
     assert run("remove", ["-yes", "b"], make_progress(2, "", "a"), stdin=Terminal())[0] == 0
 
 
-def test_ephemeral_token_error_identifies_older_agent(run):
-    code, _, errors, _ = run("token", ["-ephemeral"], APIError('json: unknown field "RetireAfter"', 400))
-    assert code == 1
-    assert "release 0.3.0" in errors
-
-
-def test_non_ephemeral_token_from_older_agent_is_revoked(run):
-    code, out, errors, requests = run("token", ["-ephemeral"], {"ID": "abc", "Token": "PYC1-x"}, {})
-    assert (code, out) == (1, "") and "release 0.3.0" in errors
-    assert requests[0][2]["RetireAfter"] == 3600 and requests[1][1:] == ("DELETE", {"Subject": "abc"})
-
-
 @pytest.mark.parametrize("flags", ["-retire-after=1h", "-ephemeral -server", "-ephemeral -retire-after=0s"])
 def test_conflicting_ephemeral_token_flags_are_rejected(run, flags):
     code, _, _, requests = run("token", flags.split())

@@ -7,6 +7,7 @@ import pytest
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.sync import Agent
 from tests.support.api_gateway import certificate, gateway, http_route, listener, route_rule, tcp_route
+from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
 from tests.unit.cli.versioned_support import consul
 
@@ -27,9 +28,9 @@ FIELDS_BY_KIND = {
 WEB = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
 
 
-@pytest.fixture(scope="module", params=["", "latest"])
-def address(request):
-    with Agent(present_version=request.param, connect={"enabled": True}) as agent:
+@pytest.fixture(scope="module")
+def address():
+    with Agent() as agent:
         yield str(agent.http)
 
 
@@ -89,8 +90,8 @@ def test_permissive_mode_gets_a_warning_and_can_be_listed(address, write):
     assert listing == (0, "old\n", "")
 
 
-def test_flags_that_the_agent_would_ignore_are_refused():
-    with Agent(present_version="1.10.11") as agent:
-        for words in (("list", "-filter=Name==web"), ("delete", "-name=web", "-cas", "-modify-index=1")):
-            code, _, err = consul(str(agent.http), "config", *words, "-kind=service-defaults")
-            assert code == 1 and "needs an agent with present_version 1.16.4 or later" in err
+@pytest.mark.parametrize("words", [("list", "-filter=Name==web"), ("delete", "-name=web", "-cas", "-modify-index=1")])
+def test_flags_that_consul_1_10_would_ignore_are_refused(words):
+    code, _, err, requests = run_command(["config", *words, "-kind=service-defaults"], lambda *_: (404, b""))
+    assert code == 1 and "Consul" in err
+    assert [target for _, target, _ in requests] == ["/v1/agent/version"]

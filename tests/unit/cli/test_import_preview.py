@@ -15,7 +15,7 @@ RULES = 'key_prefix "" { policy = "read" } key_prefix "app/" { policy = "write" 
 @pytest.fixture(scope="module")
 def imported():
     acl = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "default": ROOT}}
-    with Agent(acl=acl, present_version="1.16.4", limits={"kv_max_value_size": 1000, "txn_max_req_len": 1000}) as agent:
+    with Agent(acl=acl, limits={"kv_max_value_size": 1000, "txn_max_req_len": 1000}) as agent:
         policy = agent.client.acl.create_policy("app", RULES)
         token = agent.client.acl.create_token(policies=[policy.name]).secret
         yield lambda *words: replay(

@@ -61,9 +61,8 @@ def test_unit_arguments_are_escaped(word, written):
 
 
 def test_first_server_prints_join_commands(system):
-    code, out, _ = run("-init", "-datacenter=east", "-server-port=9300", "-present-version=latest")
-    flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east -present-version latest"
-    flags += " -join-token-file /dev/stdin"
+    code, out, _ = run("-init", "-datacenter=east", "-server-port=9300")
+    flags = "-retry-join 10.0.0.9 -server-port 9300 -datacenter east -join-token-file /dev/stdin"
     assert code == 0
     assert out.splitlines() == [
         "Cluster east is running, with TLS, ACLs and gossip encryption. To add machines within 24 hours:",

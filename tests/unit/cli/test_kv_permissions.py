@@ -38,12 +38,12 @@ def with_keys(**config):
 
 @pytest.fixture(scope="module")
 def agent():
-    yield from with_keys(acl=ACL, present_version="")
+    yield from with_keys(acl=ACL)
 
 
 @pytest.fixture(scope="module")
 def later():
-    yield from with_keys(acl={**ACL, "default_policy": "allow"}, present_version="1.16.4")
+    yield from with_keys(acl={**ACL, "default_policy": "allow"})
 
 
 @pytest.mark.parametrize("command", TREES)
@@ -125,13 +125,6 @@ def refused_watch(monkeypatch):
 @pytest.mark.parametrize("flags", [("-type=key", "-key=a"), ("-type=keyprefix", "-prefix=a")])
 def test_denied_watch_shows_reason_and_retry(agent, refused_watch, flags):
     assert refused_watch(agent, *flags).endswith('error="Unexpected response code: 403 (ACL not found)" retry=5s\n')
-
-
-def test_reference_version_omits_denial_reason_only_for_kv(refused_watch):
-    with Agent(acl=ACL, present_version="1.10.11") as agent:
-        assert kv(agent, "get", "a", token="unknown")[2].endswith("code: 403\n")
-        assert 'code: 403" retry' in refused_watch(agent, "-type=key", "-key=a")
-        assert "403 (ACL not found)" in refused_watch(agent, "-type=nodes")
 
 
 def test_exec_shows_why_it_cannot_read_a_result(monkeypatch):

@@ -103,12 +103,12 @@ SELF = {
 IN_CLUSTER = {
     "/v1/agent/self": SELF,
     "/v1/agent/members": [
-        {"Name": "a", "Status": 1, "Tags": {"build": "1.10.11:", "pyconsul": "0.2.0"}},
+        {"Name": "a", "Status": 1, "Tags": {"build": "1.10.11:", "pyconsul": "0.11.0"}},
         {"Name": "b", "Status": 1, "Tags": {"build": "1.16.4:abc"}},
         {"Name": "c", "Status": 1, "Tags": {"build": "1.10.11:"}},
     ],
     "/v1/status/leader": "10.0.0.1:8300",
-    "/v1/status/diagnosis": {"Reason": "", "Release": "0.2.0", "Findings": []},
+    "/v1/status/diagnosis": {"Reason": "", "Release": "0.11.0", "Findings": []},
     "/v1/status/problems": {"Problems": [], "Hidden": 0},
     "/v1/catalog/nodes": [{"Node": name, "ID": "1"} for name in "abc"],
     "/v1/health/node/a": [{"CheckID": "serfHealth", "Status": "passing"}],
@@ -117,15 +117,7 @@ IN_CLUSTER = {
 
 def with_finding(severity):
     finding = {"Kind": "k", "Severity": severity, "Node": "b", "Summary": "So.", "Since": "then", "Action": "Do."}
-    return finding, agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Release": "0.2.0", "Findings": [finding]}})
-
-
-def test_server_without_release_tag_counts_as_older():
-    members = [{"Name": "a", "Status": 1, "Tags": {"build": "1.16.4:", "pyconsul": "1"}}]
-    assert (
-        "an earlier pyconsul: a\n"
-        in run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))[1]
-    )
+    return finding, agent(IN_CLUSTER | {"/v1/status/diagnosis": {"Release": "0.11.0", "Findings": [finding]}})
 
 
 def test_healthy_agent_passes():
@@ -133,7 +125,7 @@ def test_healthy_agent_passes():
     assert (code, err) == (0, "")
     assert out.splitlines() == [
         "a is in a cluster of 3, its leader is 10.0.0.1:8300",
-        "Consul 1.16.4: b", "an earlier pyconsul: c", "pyconsul 0.2.0: a", "all is well",
+        "Consul 1.10.11: c", "Consul 1.16.4: b", "pyconsul 0.11.0: a", "all is well",
     ]  # fmt: skip
 
 
@@ -412,7 +404,7 @@ def with_lost_server(severity_by_kind, services=()):
         "HasChecks": False,
     }
     responses = {
-        "/v1/status/diagnosis": {"Release": "0.2.0", "Findings": findings},
+        "/v1/status/diagnosis": {"Release": "0.11.0", "Findings": findings},
         "/v1/status/problems": {"Problems": [problem]},
         "/v1/internal/ui/nodes": [{"Node": "a", "Services": [], "Checks": []}],
     }
@@ -476,16 +468,6 @@ def test_releases_are_sorted_by_number():
     ]
     _, out, _, _ = run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))
     assert "pyconsul 0.9.0: b\npyconsul 0.10.0: a, c\n" in out
-
-
-def test_different_presented_versions_are_mentioned_without_failing():
-    members = [
-        {"Name": name, "Status": 1, "Tags": {"build": f"{version}:", "pyconsul": VERSION}}
-        for name, version in (("a", "1.22.0"), ("b", "1.10.11"), ("c", "1.22.0"))
-    ]
-    code, out, err, _ = run_command(["troubleshoot"], agent(IN_CLUSTER | {"/v1/agent/members": members}))
-    assert (code, err) == (0, "")
-    assert out.endswith("present_version on all\n    1.10.11: b\n    1.22.0: a, c\nall is well\n")
 
 
 @pytest.mark.gate

@@ -11,10 +11,10 @@ from types import SimpleNamespace
 
 import pytest
 
+from pyconsul_agent.capabilities import OLDEST_RELEASE
 from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_rollback, install_switch, upgrade
+from pyconsul_agent.cli.commands import install, install_switch, upgrade
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.runtime.raft import consul_marker
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
 
@@ -65,7 +65,8 @@ def system(tmp_path, monkeypatch):
     """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process switches."""
     fake = fake_system(tmp_path, monkeypatch)
     monkeypatch.setattr(releases, "_run", fake_pip)
-    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 3, 0))
+    monkeypatch.setattr(releases, "release_of", lambda *_: OLDEST_RELEASE)
+    monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)
     monkeypatch.setattr("os.sync", lambda: None)
     monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.INSTALL_DIR))
     monkeypatch.chdir(tmp_path)
@@ -102,12 +103,6 @@ def test_commands_accept_unit_file_from_older_release(system, words):
     systemd.UNIT_FILE.write_text("".join([RELEASED_MARKER, *settings, "# DNS on port 53, where it is wanted.\n"]))
     assert command(*words)[0] == 0
     assert "where it is wanted" not in systemd.installed_text()
-
-
-def test_unit_keeps_marker_comments_for_older_releases():
-    text = systemd.Unit(("/p",), (), pinned_flags=("-node=n1",)).text()
-    assert text.startswith(RELEASED_MARKER)
-    assert "\n# This release does not remember these flags, so ExecStart ends with them: -node=n1\n" in text
 
 
 def test_upgrade_and_rollback_are_idempotent(system):
@@ -234,117 +229,6 @@ def test_stopped_service_stays_stopped(system):
     assert (active(), system.state) == ("2", "inactive dead")
 
 
-def test_release_0_3_0_gets_stored_settings_as_flags(system):
-    enroll("client")
-    flags = systemd.installed_unit().flags
-    for version in "23":
-        command("upgrade", version)
-    unit = systemd.installed_unit()
-    assert (unit.flags, unit.pinned_flags) == (
-        flags,
-        ("-node=n1", "-datacenter=dc1", "-domain=consul.", "-bind=10.0.0.9"),
-    )
-
-
-@pytest.mark.parametrize(
-    ("name", "content", "harm"),
-    [
-        (
-            "enrollment.extras",
-            {"Generation": 0, "Voucher": "", "Trust": {"AdminSalt": "ab"}},
-            "restore the admin.token",
-        ),
-        ("enrollment.extras", {"Generation": 0, "Voucher": "", "Trust": {"Horizon": 7}}, "accept the keys"),
-        ("enrollment.machines", {"EphemeralTokens": [{"ID": "a"}]}, "stop retiring"),
-    ],
-)
-def test_lossy_rollback_to_0_3_0_requires_force(system, name, content, harm):
-    command("upgrade", "2")
-    enroll("server")
-    system.state = "inactive dead"
-    (install.DATA_DIR / name).write_text(json.dumps(content))
-    code, _, err = command("upgrade", "-rollback")
-    assert (code, active()) == (1, "2") and harm in err
-    assert (command("upgrade", "-rollback", "-force")[0], active()) == (0, "1")
-
-
-@pytest.mark.parametrize(
-    ("path", "response", "harm"),
-    [
-        ("/v1/kv-expiry/", [{"Key": "a"}], "make the expiring keys permanent"),
-        ("/v1/changes/kept", {"Prefixes": [""], "Source": "default"}, "erase the earlier values"),
-        ("/v1/peerings", [{"Name": "dc2"}], "stop exchanging services"),
-    ],
-)
-def test_rollback_names_feature_that_would_be_lost(system, monkeypatch, path, response, harm):
-    command("upgrade", "2")
-    enroll("server")
-    api = SimpleNamespace(json=lambda call, absent: response if call.path == path else None)
-    monkeypatch.setattr(install_rollback, "operator_client", lambda *_: api)
-    code, _, err = command("upgrade", "-rollback")
-    assert (code, active()) == (1, "2") and harm in err and ", and " not in err
-
-
-def test_stopped_server_rollback_warns_about_skipped_checks(system):
-    command("upgrade", "2")
-    enroll("server")
-    system.state = "inactive dead"
-    code, _, err = command("upgrade", "-rollback")
-    assert (code, active()) == (0, "1")
-    assert "would make the expiring keys permanent: the service is not running" in err
-
-
-@pytest.mark.parametrize(("release", "warns"), [((0, 4, 0), True), ((0, 5, 0), False)])
-def test_server_rollback_warns_if_missing_services_will_not_be_reported(system, monkeypatch, release, warns):
-    command("upgrade", "2")
-    enroll("server")
-    system.state = "inactive dead"
-    monkeypatch.setattr(releases, "release_of", lambda *_: release)
-    code, _, err = command("upgrade", "-rollback")
-    assert (code, active()) == (0, "1")
-    assert ("missing services and machines are not reported" in err) == warns
-
-
-@pytest.mark.parametrize(
-    ("release", "content", "is_kept"),
-    [
-        ((0, 10, 0), consul_marker.MARKER, False),
-        ((0, 11, 0), consul_marker.MARKER, True),
-        ((0, 10, 0), b"a log of Consul", True),
-    ],
-)
-def test_rollback_removes_only_a_marker_that_the_release_does_not_know(system, monkeypatch, release, content, is_kept):
-    command("upgrade", "2")
-    path = install.DATA_DIR / "raft/raft.db"
-    path.parent.mkdir(parents=True)
-    path.write_bytes(content)
-    monkeypatch.setattr(releases, "release_of", lambda *_: release)
-    assert (command("upgrade", "-rollback")[0], active(), path.exists()) == (0, "1", is_kept)
-
-
-@pytest.mark.parametrize("is_readable", [True, False])
-def test_rollback_changes_nothing_if_the_release_cannot_read_secret_files(system, monkeypatch, tmp_path, is_readable):
-    command("upgrade", "2")
-    (install.DATA_DIR / "raft").mkdir(parents=True)
-    consul_marker.write(f"{install.DATA_DIR}/raft")
-    if is_readable:
-        (tmp_path / "credential").write_text("secret\n")
-    (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
-    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 10, 0))
-
-    code, _, err = command("upgrade", "-rollback")
-
-    assert (code, active(), len(system.starts)) == (1, "2", 2)
-    assert "nothing was changed, because release 0.10.0 would not start with these keys: acl.tokens.agent_file" in err
-    assert consul_marker.has_marker(f"{install.DATA_DIR}/raft")
-
-
-def test_upgrade_rejects_incompatible_release(system, monkeypatch):
-    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 1, 0))
-    code, _, err = command("upgrade", "2")
-    assert (code, active()) == (1, "1") and "0.1.0 cannot share a cluster" in err
-
-
 def make_servers(health):
     """One letter for each server from n1 on: L leads, h is healthy, u is unhealthy, n has no vote."""
     return [
@@ -424,3 +308,24 @@ def test_second_upgrade_of_the_same_version_keeps_the_rollback(system):
         assert command("upgrade", *words)[0] == 0
     assert installed_releases() == ["1", "4"]
     assert (command("upgrade", "-rollback")[0], active()) == (0, "2")
+
+
+def test_unit_keeps_the_first_line_that_the_previous_release_looks_for():
+    assert systemd.Unit(("/p",), ()).text().startswith(RELEASED_MARKER)
+
+
+def test_step_back_before_the_oldest_release_is_refused_even_with_force(system, monkeypatch):
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 10, 0))
+    code, _, err = command("upgrade", "-force", "2")
+    assert (code, active(), system.signals) == (1, "1", [])
+    assert "Take every machine back to 0.11.0 first" in err
+
+
+def test_step_from_before_the_oldest_release_needs_a_stopped_agent(system):
+    shutil.rmtree(next(releases.INSTALL_DIR.glob("lib/*/*/pyconsul_agent-*")))
+    add_package(releases.INSTALL_DIR, "pyconsul_agent", "0.10.0")
+    code, _, err = command("upgrade", "2")
+    assert (code, active(), system.signals) == (1, "0.10.0", [])
+    assert "Upgrade every machine to 0.11.0 first, or stop all agents" in err
+    system.state = "inactive dead"
+    assert (command("upgrade", "2")[0], active()) == (0, "2")

@@ -19,15 +19,15 @@ from tests.unit.cli.versioned_support import consul
 
 @pytest.fixture(scope="module")
 def address():
-    with Agent(node_name="n1", present_version="1.22") as agent:
+    with Agent(node_name="n1") as agent:
         yield str(agent.http)
 
 
 def test_version_prints_presented_and_pyconsul_versions(monkeypatch):
-    assert consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="1.22")[1].startswith("Consul v1.22.0\nProtocol")
+    assert consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="1.16.4")[1].startswith("Consul v1.16.4\nProtocol")
     assert "Must be one of" in consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="3")[2]
     monkeypatch.setattr(sys, "argv", ["/usr/bin/pyconsul"])
-    assert consul(CLOSED, "version")[1].startswith(f"Consul v1.10.11\npyconsul v{VERSION}\n")
+    assert consul(CLOSED, "version")[1].startswith(f"Consul v1.22.0\npyconsul v{VERSION}\n")
     assert json.loads(consul(CLOSED, "version", "-format=json")[1])["PyconsulVersion"] == VERSION
 
 
@@ -41,12 +41,6 @@ def test_watch_applies_filter(address, monkeypatch):
     monkeypatch.setattr(signal, "signal", lambda number, handler: None)
     for name, expected in (("consul", {"consul": []}), ("web", {})):
         assert json.loads(consul(address, "watch", "-type=services", f"-filter=ServiceName=={name}")[1]) == expected
-
-
-def test_watch_filter_is_rejected_on_reference_version():
-    with Agent(present_version="1.10.11") as agent:
-        code, _, err = consul(str(agent.http), "watch", "-type=services", "-filter=ServiceName==web")
-    assert code == 1 and err.endswith("-filter needs an agent with present_version 1.16.4 or later.\n")
 
 
 def test_snapshot_saved_with_append_filename_can_be_decoded(address, tmp_path):
@@ -107,7 +101,7 @@ def test_transfer_leader_sends_target_and_reports_failure(address):
 def test_usage_error_names_required_version():
     with server(lambda *_: (404, {})) as old:
         code, _, err = consul(old, "operator", "usage", "instances")
-    assert code == 1 and "present_version 1.16.4" in err
+    assert code == 1 and "Consul 1.15 or later" in err
 
 
 def test_multi_datacenter_usage_includes_totals(address):
@@ -140,18 +134,16 @@ def test_invalid_flag_value_exits_1_without_contacting_agent(words, text):
     assert (code, out) == (1, "") and text in err
 
 
-@pytest.mark.parametrize(("version", "expected_code"), [("", 0), ("latest", 1)])
-def test_envoy_bootstrap_without_a_grpc_port_fails_only_with_latest(version, expected_code):
+def test_envoy_bootstrap_without_a_grpc_port_fails_only_with_latest():
     service = {"name": "web", "connect": {"sidecar_service": {}}}
-    with Agent(present_version=version, services=[service], ports={"grpc": -1, "grpc_tls": -1}) as agent:
+    with Agent(services=[service], ports={"grpc": -1, "grpc_tls": -1}) as agent:
         code, _, err = consul(str(agent.http), "connect", "envoy", "-bootstrap", "-sidecar-for=web")
-    assert code == expected_code
+    assert code == 1
     assert "the agent has no gRPC port" in err
 
 
-@pytest.mark.parametrize("version", ["", "1.22", "latest"])
-def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to(version):
-    with Agent(present_version=version) as agent:
+def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to():
+    with Agent() as agent:
 
         def get_keys(*flags):
             return consul(str(agent.http), "kv", "get", "-keys", *flags, "shop/")
@@ -160,12 +152,14 @@ def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to(version):
         assert get_keys() == (0, "shop/db/\n", "")
         assert get_keys("-recurse", "-separator=") == (0, "shop/db/host\n", "")
         code, out, err = get_keys("-recurse")
-        if version != "latest":
-            assert (code, out) == (0, "shop/db/\n")
-            assert 'add -separator=""' in err
-            return
         assert (code, out, err) == (0, "shop/db/host\n", "")
         for output_format in ("pretty", "json"):
             details = get_keys("-recurse", "-detailed", f"-format={output_format}")[1]
             assert "shop/db/host" in details and "ModifyIndex" in details
             assert "Value" not in details
+
+
+def test_watch_filter_is_refused_if_an_older_consul_would_ignore_it():
+    with server(lambda *_: (404, {})) as old:
+        code, _, err = consul(old, "watch", "-type=services", "-filter=ServiceName==web")
+    assert (code, err) == (1, "-filter needs an agent that is Consul 1.16.1 or later\n")

@@ -7,7 +7,6 @@ import pytest
 from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.cli.commands.agent import sources_from_flags
 from pyconsul_agent.config.configure import configure
-from pyconsul_agent.config.tls import grpc_follows_https
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError, DecodeError
@@ -73,12 +72,19 @@ def test_defaults_are_secure_and_overridable(options):
 
 
 @pytest.mark.parametrize(
-    ("given", "has_tls"),
-    [({"init": True}, False), ({"init": True, "client": "0.0.0.0"}, True), ({}, True)],
-    ids=["enrolled", "enrolled and open to the network", "not enrolled"],
+    ("given", "ports"),
+    [({"init": True}, ""), ({"init": True, "client": "0.0.0.0"}, "grpc_tls = -1"), ({"dev": True}, "")],
+    ids=["enrolled", "plain text is accepted", "-dev"],
 )
-def test_https_keeps_loopback_grpc_plaintext(options, given, has_tls):
-    assert grpc_follows_https(options({**given, "hcl": ["ports { https = 8501 }"]})) is has_tls
+def test_https_keeps_the_default_grpc_port(options, given, ports):
+    parsed = options({**given, "hcl": [f"ports {{ https = 8501 {ports} }}"]})
+    assert (parsed.ports.grpc, parsed.ports.grpc_tls) == (8502, -1)
+
+
+@pytest.mark.parametrize("given", [{"init": True}, {"dev": True}], ids=["enrolled", "-dev"])
+def test_https_refuses_a_plain_grpc_port_on_the_network(options, given):
+    with pytest.raises(ConfigError, match=r"ports\.grpc is not encrypted.* ports\.grpc_tls = -1"):
+        options({**given, "client": "0.0.0.0", "hcl": ["ports { https = 8501 }"]})
 
 
 @pytest.mark.parametrize(

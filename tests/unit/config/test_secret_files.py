@@ -9,7 +9,7 @@ from operator import attrgetter
 import pytest
 
 from pyconsul_agent.config.keys import all_keys
-from pyconsul_agent.config.secret_files import SECRET_BYTES_MAX, SecretsNeeded, secret_file_keys, unavailable_secrets
+from pyconsul_agent.config.secret_files import SECRET_BYTES_MAX, SecretsNeeded, unavailable_secrets
 from pyconsul_agent.config.sources import Sources, load
 from pyconsul_agent.embed.instance import build_options
 from pyconsul_agent.env.real import RealFiles, real_env
@@ -65,7 +65,6 @@ def refusal(*sources, **arguments):
 def test_key_is_read_from_its_file(key, secret):
     options = loaded(nest_key(f"{key}_file", PATH), content=f"{secret}\n")
     assert attrgetter(key)(options) == secret
-    assert secret_file_keys(options) == [f"{key}_file"]
     assert f"{key}_file" in {key.name for key in all_keys()}
     assert "hidden-" not in repr(options.origins)
 
@@ -94,7 +93,7 @@ def test_definitions_and_receivers_read_their_files_in_hcl():
 def test_other_keys_and_free_form_maps_name_no_secret_file():
     meta = {"token_file": PATH, "encrypt_file": PATH}
     options = loaded({"node_meta": meta, "service": {"name": "a", "meta": meta}}, content=None)
-    assert (options.node_meta, options.services[0].meta, secret_file_keys(options)) == (meta, meta, [])
+    assert (options.node_meta, options.services[0].meta, options.origins.secret_files) == (meta, meta, ())
     assert "invalid config key node_name_file" in refusal({"node_name_file": PATH})
 
 
@@ -160,7 +159,7 @@ def test_source_cannot_give_a_secret_twice():
 def test_empty_key_counts_as_unset(unset):
     assert loaded({"encrypt_file": PATH, "Encrypt": unset}, content=KEY).encrypt == KEY
     options = loaded({"encrypt_file": unset, "encrypt": KEY})
-    assert (options.encrypt, secret_file_keys(options)) == (KEY, ["encrypt_file"])
+    assert options.encrypt == KEY
 
 
 @pytest.mark.parametrize("create", [os.mkdir, os.mkfifo])
@@ -182,13 +181,6 @@ def test_forbidden_file_is_refused_or_skipped_like_a_missing_one():
     assert str(caught.value) == f"failed to parse {problem}"
     options = load(Sources(fragments=fragments, secrets_needed=SecretsNeeded.AVAILABLE), ForbiddenFiles())
     assert unavailable_secrets(options) == [problem]
-
-
-def test_keys_are_listed_even_if_their_files_are_missing():
-    services = {"services": [{"name": name, "token_file": PATH} for name in "ab"]}
-    options = loaded(services, AGENT_FILE, content=None, secrets_needed=SecretsNeeded.AVAILABLE)
-    assert secret_file_keys(options) == ["acl.tokens.agent_file", "services.token_file"]
-    assert options.acl.tokens.agent == ""
 
 
 def test_embedded_agent_reads_secret_files(tmp_path):

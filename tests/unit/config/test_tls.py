@@ -138,6 +138,6 @@ def test_banner_and_api_show_effective_settings(keys):
     agent_options = make_options(**FILES, verify_server_hostname=True, **keys)
     screen = banner(agent_options, node_id="id", encrypted=False)
     assert "TLS-Outgoing: true, TLS-Incoming: true, Auto-Encrypt-TLS: false" in screen
-    debug_fields = debug_config(agent_options, "id")
-    names = ("CAFile", "VerifyIncoming", "VerifyIncomingRPC", "VerifyOutgoing", "VerifyServerHostname", "KeyFile")
-    assert [debug_fields[name] for name in names] == ["ca.pem", True, False, True, True, "hidden"]
+    debug_fields = debug_config(agent_options, "id")["TLS"]["InternalRPC"]
+    names = ("CAFile", "VerifyIncoming", "VerifyOutgoing", "VerifyServerHostname", "KeyFile")
+    assert [debug_fields[name] for name in names] == ["ca.pem", True, True, True, "hidden"]

@@ -7,7 +7,6 @@ from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceAddress, Weights
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
-from pyconsul_agent.version import DEFAULT
 from pyconsul_agent.wire.dns import AAAA, ANY, AXFR, DS, NS, SOA, SRV, A
 
 CONFIG = DNSConfig(alt_domain="alt.consul.", translate_wan_addresses=True)
@@ -65,7 +64,7 @@ def test_name_parses_to_lookup_plan(name, type_, expected):
     ],
 )
 def test_parents_of_named_port_name_are_empty_non_terminals(name, datacenter):
-    config, labels = DNSConfig(presented=DEFAULT), name.split(".")
+    config, labels = DNSConfig(), name.split(".")
     assert plans.plan(f"{name}.consul.", SRV, config) == Service("web", "", datacenter, port="admin")
     for start in range(1, len(labels)):
         parent_plan = plans.plan(".".join([*labels[start:], "consul."]), A, config)

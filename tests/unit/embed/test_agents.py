@@ -250,9 +250,8 @@ async def test_default_deny_cluster_uses_management_token():
                 await anonymous.kv.get("a")
 
 
-@pytest.mark.parametrize("version", ["1.10.11", "1.22"])
-async def test_deregistration_is_idempotent(version):
-    async with Agent(present_version=version) as consul:
+async def test_deregistration_is_idempotent():
+    async with Agent() as consul:
         web = await consul.service("web", port=80)
         await web.deregister()
         await web.deregister()

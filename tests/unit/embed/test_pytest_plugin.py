@@ -515,18 +515,18 @@ def test_marked(consul):
 
 @pytest.mark.heavy
 @pytest.mark.parametrize(
-    ("options", "version", "header"),
+    ("options", "version"),
     [
-        ((), "1.10.11", "1.10.11 with later additions (see --consul-version)"),
-        (("-o", "pyconsul_version=1.22"), "1.22.0", "1.22"),
-        (("-o", "pyconsul_version=1.22", "--consul-version", "1.16.4"), "1.16.4", "1.16.4"),
+        ((), "1.22.0"),
+        (("-o", "pyconsul_version=1.10.11"), "1.10.11"),
+        (("-o", "pyconsul_version=1.22", "--consul-version", "1.16.4"), "1.16.4"),
     ],
     ids=["default", "ini", "option"],
 )
-def test_presented_version_is_configurable_and_in_header(tests, options, version, header):
+def test_reported_version_is_configurable(tests, options, version):
     outcome, output = tests(VERSIONS % version, *options)
     assert outcome == {"passed": 2}, output
-    assert f"pyconsul: the fixtures present Consul {header}\n" in output
+    assert f"pyconsul: the fixtures report Consul {version}\n" in output
 
 
 @pytest.mark.gate

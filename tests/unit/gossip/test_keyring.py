@@ -185,7 +185,7 @@ async def list_keys(node):
 def test_rotated_key_survives_restart_with_old_config():
     async def scenario(world):
         cluster = Cluster(world)
-        cluster.add_example_nodes(encrypt=text(ONE), performance={"raft_multiplier": 1}, present_version="1.10.11")
+        cluster.add_example_nodes(encrypt=text(ONE), performance={"raft_multiplier": 1})
         cluster.start()
         await cluster.ready()
         server, client = cluster.nodes["server2"], cluster.nodes["client1"]
@@ -195,7 +195,7 @@ def test_rotated_key_survives_restart_with_old_config():
 
         while not await complete():
             await asyncio.sleep(1)
-        assert await keyring_request(client, "GET") == (500, "keyring operations must run against a server node")
+        assert (await keyring_request(client, "GET"))[0] == 200
         for method, key in (("POST", TWO), ("PUT", TWO)):
             assert await keyring_request(server, method, key=text(key)) == (200, "")
         status, body = await keyring_request(server, "DELETE", key=text(TWO))
@@ -244,8 +244,8 @@ def test_every_member_reports_disabled_encryption():
             ("GET", "?relay-factor=x", 'Error parsing relay factor: strconv.Atoi: parsing "x": invalid syntax'),
             ("GET", "?local-only=x", 'Error parsing local-only: strconv.ParseBool: parsing "x": invalid syntax'),
         ):
-            assert await keyring_request(node, method, query) == (400, f"Bad request: {message}")
-        message = "Bad request: Invalid use of local-only: local-only can only be set for list requests"
+            assert await keyring_request(node, method, query) == (400, message)
+        message = "Invalid use of local-only: local-only can only be set for list requests"
         assert await keyring_request(node, "POST", "?local-only=true", key=text(ONE)) == (400, message)
         await cluster.stop()
 

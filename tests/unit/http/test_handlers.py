@@ -1,7 +1,6 @@
 """The handlers with a scripted cluster behind them: what they ask, and how they answer."""
 
 import asyncio
-import base64
 import json
 import random
 from types import SimpleNamespace
@@ -69,6 +68,8 @@ UUID = "11234567-89ab-cdef-0123-456789abcdef"
 
 CACHED_FAMILIES = (Catalog, Health, PreparedQueries)
 """Families that are given the agent's cache."""
+
+SESSION = "adf4238a-882b-9ddc-4a9d-5b6758e4159e"
 
 
 class Site:
@@ -195,7 +196,7 @@ def test_error_message_determines_status(error, status):
         ("stale&consistent", "Cannot specify ?stale with ?consistent, conflicting semantics."),
         ("cached&consistent", "Cannot specify ?cached with ?consistent, conflicting semantics."),
         ("max_stale=x", 'Invalid max_stale value "x"'),
-        ("ns=x", 'Bad request: Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'),
+        ("ns=x", 'Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature'),
     ],
 )
 def test_invalid_parameters_are_rejected(query, words):
@@ -269,7 +270,7 @@ def test_invalid_kv_requests_are_rejected(line, status, words):
     [
         ("PUT /v1/kv/a", "set", 0, ""),
         ("PUT /v1/kv/a?cas=5", "cas", 5, ""),
-        ("PUT /v1/kv/a?acquire=s", "lock", 0, "s"),
+        (f"PUT /v1/kv/a?acquire={SESSION}", "lock", 0, SESSION),
         ("PUT /v1/kv/a?release=s", "unlock", 0, "s"),
         ("DELETE /v1/kv/a", "delete", 0, ""),
         ("DELETE /v1/kv/a?cas=5", "delete-cas", 5, ""),
@@ -410,7 +411,8 @@ def test_failed_read_transaction_returns_409_with_errors_and_leader_headers():
     assert response.status == 409
     body = json.loads(response.body)
     assert list(body) == [
-        "Results", "Errors", "Index", "LastContact", "KnownLeader", "ConsistencyLevel", "NotModified", "Backend"
+        "Results", "Errors", "Index", "LastContact", "KnownLeader", "ConsistencyLevel", "NotModified", "Backend",
+        "ResultsFilteredByACLs",
     ]  # fmt: skip
     assert (body["Results"], body["Errors"]) == (None, [{"OpIndex": 0, "What": "no"}])
     assert response.headers["X-Consul-Knownleader"] == "true"
@@ -424,7 +426,7 @@ def test_failed_read_transaction_returns_409_with_errors_and_leader_headers():
         (b"{}", 400, "Failed to parse body: json: cannot unmarshal object into Go value of type api.TxnOps"),
         (b"[null]", 400, "Failed to parse body: an operation is null"),
         (b'[{"Bogus":{}}]', 400, 'Failed to parse body: json: unknown field "Bogus"'),
-        ([{}] * 65, 413, "Transaction contains too many operations (65 > 64)"),
+        ([{}] * 129, 413, "Transaction contains too many operations (129 > 128)"),
         (
             [{"KV": {"Verb": "set", "Key": "k", "Value": "eHh4eHh4eHh4eHh4"}}],
             413,
@@ -442,12 +444,6 @@ def test_invalid_transactions_are_rejected(body, status, words):
 # --- coordinates and operator ---------------------------------------------------------------------------------
 
 
-def test_transaction_accepts_largest_value():
-    largest = {"Verb": "lock", "Key": "k" * 500, "Value": base64.b64encode(bytes(524288)).decode(), "Session": "s" * 36}
-    (route,) = Transactions(None, Defaults("dc1", "me"), value_bytes_max=524288, body_bytes_max=524288).routes()
-    assert len(json.dumps([{"KV": largest}], indent=4)) <= route.body_bytes_max
-
-
 def test_coordinate_reads_handle_segment_and_unknown_node():
     rows = (Coordinate(node="n", segment="", coord=VivaldiCoordinate(vec=(0.5, 0.0), height=1e-05)),)
     site = Site(Coordinates, Coordinate_ListNodes=IndexedCoordinates(index=2, coordinates=rows),
@@ -457,7 +453,7 @@ def test_coordinate_reads_handle_segment_and_unknown_node():
     )
     assert site.do("GET /v1/coordinate/nodes?segment=x").body == b"[]"
     response = site.do("GET /v1/coordinate/node/nope")
-    assert (response.status, response.body, "X-Consul-Index" in response.headers) == (404, b"", False)
+    assert (response.status, response.body, "X-Consul-Index" in response.headers) == (404, b"", True)
 
 
 def test_missing_coordinate_returns_400_and_disabled_coordinates_return_401():
@@ -585,7 +581,7 @@ def test_unknown_query_is_404_after_forwarding(path):
     error = RPCError("rpc error making call: Query not found")
     replies = {f"PreparedQuery_{name}": error for name in ("Get", "Execute", "Explain")}
     response = Site(PreparedQueries, **replies).do(f"GET /v1/query/{path}")
-    assert (response.status, response.body.decode(), "X-Consul-Index" in response.headers) == (404, str(error), False)
+    assert (response.status, response.body.decode(), "X-Consul-Index" in response.headers) == (404, str(error), True)
 
 
 def test_query_execute_sends_source_and_returns_metadata():
@@ -594,7 +590,7 @@ def test_query_execute_sends_source_and_returns_metadata():
         "GET /v1/query/a/b/execute?near=_agent&limit=2&connect=1&cached", **{"x-forwarded-for": "1.2.3.4, x"}
     )
     body = json.loads(response.body)
-    assert list(body)[:6] == ["Service", "Nodes", "DNS", "Datacenter", "Failovers", "Index"]
+    assert list(body)[:7] == ["Service", "Nodes", "DNS", "Datacenter", "PeerName", "Failovers", "Index"]
     assert (body["Nodes"], body["ConsistencyLevel"], response.headers["X-Cache"]) == ([], "leader", "MISS")
     rpc_request = site.asked
     assert (rpc_request.query_id_or_name, rpc_request.limit, rpc_request.connect) == ("a/b", 2, True)

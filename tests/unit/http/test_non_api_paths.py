@@ -14,7 +14,6 @@ from pyconsul_agent.interfaces.http.profiles import PROFILER_BUSY_ERROR, Profile
 from pyconsul_agent.interfaces.http.server.message import Query, Request
 from pyconsul_agent.interfaces.http.ui_files import UIFiles
 
-SINCE = "Mon, 23 Nov 2026 00:00:00 GMT"
 HOSTILE = '"><script>alert(1)</script>'
 
 
@@ -27,7 +26,7 @@ def fetch(*question, **kwargs):
 
 
 def with_ui(path="/ui/", **options):
-    return NonAPIPaths(UIFiles(path, since=SINCE, **options))
+    return NonAPIPaths(UIFiles(path, **options))
 
 
 def asset_links(page):
@@ -37,12 +36,12 @@ def asset_links(page):
 
 def test_disabled_ui_explains_how_to_enable_it():
     no_ui = NonAPIPaths(None)
-    assert (fetch(no_ui, "/").status, fetch(no_ui, "/").body) == (200, b"Consul Agent")
-    assert [fetch(no_ui, path) for path in ("/uix", "/robots.txt", "/favicon.ico")] == [None] * 3
+    assert fetch(no_ui, "/").status == 200 and fetch(no_ui, "/").body.startswith(b"Consul Agent: UI disabled.")
+    assert [fetch(no_ui, path).status for path in ("/uix", "/robots.txt", "/favicon.ico")] == [404] * 3
     for path in ("/ui", "/ui/", "/ui/dc1/services"):
         off = fetch(no_ui, path)
-        assert (off.status, off.body.count(b"\n")) == (404, 1)
-        assert b"start it with -ui or set ui_config { enabled = true }" in off.body
+        assert off.status == 404
+        assert b"set ui_config.enabled=true" in off.body
 
 
 def test_all_ui_paths_serve_same_page():
@@ -51,7 +50,7 @@ def test_all_ui_paths_serve_same_page():
     for path in ("/ui/dc1/services", f"/ui/{HOSTILE}", "/ui/index.html", "/ui/a/../app.js", "/ui/core/api.js"):
         assert fetch(ui, path, query="x=" + "y").body == page
     assert b"script>alert" not in page
-    assert fetch(ui, "/other") is None
+    assert fetch(ui, "/other").status == 404
 
 
 def test_csp_allows_only_same_origin_scripts():
@@ -66,14 +65,14 @@ def test_csp_allows_only_same_origin_scripts():
 def test_page_loads_three_cacheable_assets():
     ui = with_ui()
     page = fetch(ui, "/ui/")
-    assert page.headers["Cache-Control"] == "no-cache"
+    assert not {"Cache-Control", "Last-Modified"} & page.headers.keys(), "so no browser caches it"
     assets = asset_links(page.body.decode())
     assert [path for path, _ in assets] == ["/ui/mark.svg", "/ui/style.css", "/ui/app.js"]
     for path, version in assets:
         response = fetch(ui, path, query=version)
         assert "immutable" in response.headers["Cache-Control"]
         assert response.headers["X-Content-Type-Options"] == "nosniff"
-        assert fetch(ui, path, query="v=old").headers["Cache-Control"] == "no-cache", "another version than asked for"
+        assert "Cache-Control" not in fetch(ui, path, query="v=old").headers, "another version than asked for"
 
 
 def test_assets_have_content_type_and_optional_gzip():
@@ -115,7 +114,7 @@ def test_ui_includes_nothing_large_by_accident():
 @pytest.mark.parametrize("given", ["/consul/", "consul", f"/{HOSTILE}/", "/a/b/", "/"])
 def test_custom_content_path_is_escaped(given):
     handler = with_ui(given)
-    path = UIFiles(given, since=SINCE).content_path
+    path = UIFiles(given).content_path
     page = fetch(handler, path).body.decode()
     assert "<script>alert" not in page
     assert "{{" not in page
@@ -154,12 +153,12 @@ def test_ui_dir_replaces_builtin_files(tmp_path: Path):
     script = fetch(ui, "/ui/static/own.js")
     assert (script.body, script.content_type) == (b"1", "text/javascript; charset=utf-8")
     (tmp_path / "ui" / "index.html").unlink()
-    assert fetch(ui, "/ui/") is None
+    assert fetch(ui, "/ui/").status == 404
 
 
 def test_profiles_need_enable_debug():
     response = fetch(NonAPIPaths(None), "/debug/pprof/heap")
-    assert (response.status, response.body) == (401, b"ACL support disabled")
+    assert (response.status, response.body) == (404, b"")
 
 
 def test_task_profile_groups_by_wait_location():

@@ -83,13 +83,3 @@ def test_example_unit_starts_agent():
 )
 def test_tutorial_output_must_match_in_order(printed, is_shown):
     assert has_lines(printed, "a ... x\nb  2\n") is is_shown
-
-
-def test_recovery_guide_restores_the_version_of_the_production_guide():
-    guides = ROOT / "docs" / "guides"
-    (flag,) = set(re.findall(r"-present-version \w+", (guides / "production.md").read_text()))
-    restores = re.findall(
-        r"^(?:sudo )?pyconsul .*-init -restore .*", (guides / "recovery.md").read_text(), re.MULTILINE
-    )
-    assert len(restores) == 2
-    assert all(flag in command for command in restores)

@@ -50,4 +50,4 @@ def test_asyncio_tests_pass_on_newer_python():
     python = environment(venv, ROOT / "requirements/test.txt", python=interpreter)
     files = sorted(path for pattern in NEXT_TO_ASYNCIO for path in (ROOT / "tests" / "unit").glob(pattern))
     assert_succeeds(python, "-m", "pytest", "-m", "not (process or long)", *files)
-    assert_succeeds(python, "-m", "pyconsul_agent.simulate", "--seeds", "2", "-q")
+    assert_succeeds(python, "-m", "pyconsul_agent.sim", "--seeds", "2", "-q")

@@ -154,7 +154,6 @@ def test_encoding_matches_hashicorp_raft():
         ("1.16.4:abcdef12", False),
         ("1.16.4:", False),
         ("1.21.0:abcdef12", True),
-        ("1.10.11:", True),
     ],
 )
 def test_build_tag_decides_pre_vote_support_even_for_failed_peer(build, knows):

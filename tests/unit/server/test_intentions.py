@@ -46,7 +46,7 @@ class World:
             self.store,
             self,
             self.log,
-            connect_enabled=lambda: connect_enabled,
+            connect_enabled=connect_enabled,
             is_primary=is_primary,
             servers=self.servers,
         )

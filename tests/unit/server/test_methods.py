@@ -17,10 +17,10 @@ def offered_methods(connect_enabled=True):
     """What is offered by a server whose parts do nothing."""
     core = MagicMock(store=Store())
     core.env.memory = AgentMemory()
-    core.config.connect_enabled, core.config.connect_follows_state = connect_enabled, False
+    core.config.connect_enabled = connect_enabled
     all_endpoints = build_endpoints(core, *[MagicMock() for _ in range(6)], AccessControl()).endpoints
     all_endpoints += (
-        ProblemMonitor(MagicMock()).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(4)]).endpoints()
+        ProblemMonitor(MagicMock()).endpoints() + PeeringSwitch(core, *[MagicMock() for _ in range(3)]).endpoints()
     )
     return {endpoint.method.name: endpoint.method for endpoint in all_endpoints}
 

@@ -22,7 +22,6 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
 from tests.unit.state.fsm_snapshot_support import snapshot_bytes
@@ -35,13 +34,13 @@ HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http
 class Leader(Follower):
     """With endpoints, and the commands that they have proposed."""
 
-    def __init__(self, presented=DEFAULT, servers=(CONSUL,)):
+    def __init__(self, servers=(CONSUL,)):
         super().__init__()
-        self.log, gate = [], VersionGate(presented, lambda: servers)
+        self.log, gate = [], VersionGate(lambda: servers)
         self.proposer = SimpleNamespace(apply=self._propose)
         self.catalog = Catalog(self.store, self.proposer, None, None, list, gate)
         self.txn = Txn(self.store, self.proposer, None, lambda: 0.0, ready=lambda: True, gate=gate)
-        self.entries = ConfigEntries(self.store, self.proposer, None, prove=None, connect_enabled=bool, gate=gate)
+        self.entries = ConfigEntries(self.store, self.proposer, None, prove=None, connect_enabled=False, gate=gate)
 
     async def _propose(self, kind, body):
         self.log.append(body)
@@ -86,14 +85,13 @@ def test_proxy_defaults_validation_prefers_logged_protocol(logged, mode):
     assert state.store.tables.config_entries.scan()[0].mode == mode
 
 
-@pytest.mark.parametrize("presented", [DEFAULT, REFERENCE], ids=["default", "reference"])
 @pytest.mark.parametrize(
     "text", ["Service.Meta.v = 2", "ServiceMeta.v == 2", "Service.Port == http", 'Service.ID matches "("']
 )
-async def test_invalid_subset_filter_is_rejected_in_all_versions(presented, text):
+async def test_invalid_subset_filter_is_rejected(text):
     resolver = {"Kind": "service-resolver", "Name": "web", "Subsets": {"new": {"Filter": text}}}
     with pytest.raises(RPCError, match='Filter for subset "new" is not a valid expression'):
-        await Leader(presented).write(decode_entry(resolver))
+        await Leader().write(decode_entry(resolver))
 
 
 @pytest.mark.parametrize(
@@ -102,7 +100,7 @@ async def test_invalid_subset_filter_is_rejected_in_all_versions(presented, text
 async def test_nested_header_modifiers_are_rejected_only_with_consul_server(headers, outer, inner):
     def splitter(name, verb):
         split = {"Weight": 100, "Service": "api", headers: {verb: {"a": "b"}}}
-        return decode_entry({"Kind": "service-splitter", "Name": name, "Splits": [split]}, DEFAULT)
+        return decode_entry({"Kind": "service-splitter", "Name": name, "Splits": [split]})
 
     mixed_leader, pure_leader = (
         Leader(servers=[SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]),
@@ -123,8 +121,8 @@ async def test_duplicate_host_detection_is_case_insensitive():
         await Leader().write(decode_entry(entry))
 
 
-async def test_newer_version_rejects_check_with_service_id_case_mismatch():
-    leader = Leader(PRESENTABLE_VERSIONS["1.16.4"])
+async def test_check_with_service_id_case_mismatch_is_rejected():
+    leader = Leader()
     leader.register("Web")
     request = RegisterRequest(node="n", skip_node_update=True, check=HealthCheck(name="c", service_id="web"))
     with pytest.raises(RPCError, match="Unknown service ID 'web' for check ID 'c'"):
@@ -348,10 +346,7 @@ def test_only_data_that_a_consul_server_would_lose_raises_a_finding():
     assert lines(1, 22, 0) == ()
 
 
-@pytest.mark.parametrize("version", ["1.22", "latest"])
-def test_configured_version_does_not_skip_the_check_of_servers(version):
-    gate = VersionGate(
-        PRESENTABLE_VERSIONS[version], lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)]
-    )
+def test_consul_server_blocks_only_the_features_that_it_lacks():
+    gate = VersionGate(lambda: [SimpleNamespace(name="c", build=(1, 16, 4), is_ours=False)])
     assert gate.refusal("named_ports", "ports") == "ports is not supported by server c, which is Consul 1.16.4"
     assert gate.refusal("locality", "locality") is None

@@ -81,17 +81,10 @@ def test_malformed_operation_is_refused(order):
     assert leader.writes == []
 
 
-@pytest.mark.parametrize(
-    ("tags", "command"),
-    [
-        ({"build": "1.16.4:abc"}, "consul services deregister -id=web"),
-        ({"build": "1.10.11:", "pyconsul": "0.3.0"}, "pyconsul services deregister -id=web"),
-    ],
-)
-def test_operation_on_older_agent_returns_manual_command(tags, command):
-    leader = Leader(tags)
+def test_operation_on_consul_agent_returns_manual_command():
+    leader = Leader({"build": "1.16.4:abc"})
     problem = run(leader.give(Order(action=DEREGISTER, service_id="web"))).problem
-    assert problem == f"n1 runs Consul or an earlier pyconsul. Run this on that machine: {command}"
+    assert problem == "n1 runs Consul. Run this on that machine: consul services deregister -id=web"
     assert leader.writes == []
 
 

@@ -28,13 +28,11 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpecificRequest
 from pyconsul_agent.structs.slices import run_steps
-from pyconsul_agent.version import PRESENTABLE_VERSIONS, REFERENCE
 from pyconsul_agent.wire.msgpack import decode, pack
 from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
 from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
-NEWER_VERSION = max(PRESENTABLE_VERSIONS.values(), key=lambda version: version.node_indexes)
 LIMITED_RIGHTS = AuthorizerCache(default_allow=True).authorizer_for(
     [PolicyText('node "n2" { policy = "deny" } service "q" { policy = "deny" } key "a/b/c" { policy = "deny" }')]
 )
@@ -202,12 +200,12 @@ class Probe:
 class Server:
     """A state machine and all endpoints, without their guard."""
 
-    def __init__(self, monkeypatch, presented=REFERENCE):
+    def __init__(self, monkeypatch, has_features=False):
         self.store, self.index = Store(), 1
         self.probe = Probe(self.store)
         self.machine = StateMachine(self.store, lambda: 0.0)
         core = MagicMock(store=self.store)
-        core.config.configure_mock(presented=presented, datacenter="dc1", primary_datacenter="dc1", intention_policy="")
+        core.config.configure_mock(datacenter="dc1", primary_datacenter="dc1", intention_policy="")
         core.env.memory = AgentMemory()
         core.env.clock.wall_ns = lambda: 0
         monkeypatch.setattr(methods, "BlockingQueries", lambda *parts, **options: self.probe)
@@ -219,7 +217,7 @@ class Server:
         self.endpoints = {endpoint.method.name: endpoint for endpoint in built.endpoints}
         self.apply(CommandType.CONNECT_CA, {"Op": "set-config", "Config": {"ClusterID": IDS[0]}})
         self.apply(CommandType.INTENTION, {"Op": "create", "Intention": {"ID": IDS[0]}})
-        if presented.node_indexes:
+        if has_features:
             self.apply(CommandType.SYSTEM_METADATA, {"Op": system.NODE_INDEXES})
             for key in (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS):
                 self.apply(CommandType.SYSTEM_METADATA, {"Op": "upsert", "Entry": {"Key": key, "Value": "true"}})
@@ -277,10 +275,8 @@ def test_every_read_method_is_covered_or_exempt(monkeypatch):
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.parametrize("walk", WALKS)
 async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monkeypatch):
-    presented_version, rights = [(NEWER_VERSION, MANAGE_ALL), (REFERENCE, MANAGE_ALL), (NEWER_VERSION, LIMITED_RIGHTS)][
-        seed % 3
-    ]
-    server, (read_requests, families) = Server(monkeypatch, presented_version), WALKS[walk]
+    has_features, rights = [(True, MANAGE_ALL), (False, MANAGE_ALL), (True, LIMITED_RIGHTS)][seed % 3]
+    server, (read_requests, families) = Server(monkeypatch, has_features), WALKS[walk]
     watchers = [
         Watcher(server, name, fields, rights) for name, field_sets in read_requests.items() for fields in field_sets
     ]
@@ -307,7 +303,10 @@ async def test_changed_response_wakes_watcher_with_higher_index(walk, seed, monk
 @pytest.mark.parametrize("connect", [False, True])
 async def test_subscriber_gets_every_change_with_higher_index(connect, seed, monkeypatch):
     rights = LIMITED_RIGHTS if seed % 2 else MANAGE_ALL
-    server, request = Server(monkeypatch, NEWER_VERSION), ServiceSpecificRequest(service_name="web", connect=connect)
+    server, request = (
+        Server(monkeypatch, has_features=True),
+        ServiceSpecificRequest(service_name="web", connect=connect),
+    )
 
     def subscribed():
         view = HealthView(request)

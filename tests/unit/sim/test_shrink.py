@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyconsul_agent import simulate
+from pyconsul_agent.sim import __main__ as simulate
 from pyconsul_agent.sim import run
 from pyconsul_agent.sim.raft import harness as raft_harness
 from pyconsul_agent.sim.shrink import ATTEMPTS_MAX, minimal_failing_subset

@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.state.entry_rules import EntryRules, rules_of
 from pyconsul_agent.structs.config_kinds import KINDS, Rights, entry_kind, permissions_for_kind, struct_for_kind
-from pyconsul_agent.version import STORED_FEATURES
+from pyconsul_agent.version import consul_release
 
 RIGHTS = {
     Rights.OF_SERVICE: {"service-defaults", "service-router", "service-splitter", "service-resolver"},
@@ -30,7 +30,7 @@ def test_kind_table_references_resolve(kind):
     assert hasattr(entry, "kind") == row.has_kind_field
     assert all(isinstance(rules, EntryRules) for rules in rules_of(kind))
     assert bool(row.rules) == row.written_by_users
-    assert row.needs in ("", *STORED_FEATURES)
+    assert not row.needs or getattr(consul_release((1, 10, 11)), row.needs) is False
 
 
 def test_kind_permissions_match_consul():

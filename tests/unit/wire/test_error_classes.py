@@ -25,7 +25,6 @@ from pyconsul_agent.wire import netrpc
         (errors.NoPathToDatacenter(), errors.NoPathToDatacenter),
         (netrpc.EOF, errors.Disconnected),
         ("Query not found", errors.UnknownQuery),
-        ("invalid config entry kind: later", errors.UnknownEntryKind),
         ("Sources[0].LegacyID: cannot set this field", errors.LegacyIDRefused),
         (f"{BOOTSTRAP_NOT_ALLOWED} (reset index: 7)", errors.BootstrapOver),
         ("Must provide key", errors.RPCError),

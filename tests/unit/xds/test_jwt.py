@@ -27,7 +27,7 @@ EVERYONE, VALID = " ".join(TOKENS), "clerk admin listed"
 
 
 def decoded(form, value):
-    return mapstructure.decode(form, value, newer_fields=True)[0]
+    return mapstructure.decode(form, value)[0]
 
 
 def provider(keys=LOCAL, **fields):

@@ -1,7 +1,7 @@
 """Stores the cluster's backup encryption key in the replicated state, `backup.json` and `backup.key`.
 
-The key has its own row, because a 0.3.0 leader would drop any new field in the trust record. Each server also saves the
-row to a file, and the leader writes it back if a restored snapshot has an older row or none.
+The key has its own row. Each server also saves the row to a file, and the leader writes it back if a restored snapshot
+has an older row or none.
 """
 
 from __future__ import annotations
@@ -110,10 +110,7 @@ class BackupKeys:
             await next_tick()
 
     def _derive_key(self, seed: str) -> BackupKey:
-        """Derive the backup key from the seed, as 0.3.0 does.
-
-        The first leader to run a newer release stores this key.
-        """
+        """Derive the backup key from the seed, for a cluster that has stored none. The next leader stores it."""
         if self._derived_key[0] != seed:
             key = hmac.digest(seed.encode(), b"backup", "sha256")
             public_key = backup.public_key_of(key).hex()

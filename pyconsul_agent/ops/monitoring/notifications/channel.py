@@ -193,7 +193,7 @@ class Channel:
             await self._put(incident)
 
     def _updated_incident(self, incident: Incident) -> Incident:
-        """Return an incident as it should be stored now. This also rewrites a row of 0.5.0, which 0.4.0 rejects."""
+        """Return an incident as it should be stored now."""
         if incident.resolved_at:
             return replace(incident, reported=incident.reported or {})
         topic = topic_of(incident.problem)

@@ -31,8 +31,7 @@ def find_receiver(receivers: Sequence[Receiver], name: str, settings_id: str, ur
 class IncidentTable:
     """The incidents of all receivers. Reads use this server's state; writes succeed on the leader.
 
-    A row's ID starts with the `settings_id` that its receiver had when the incident opened. A leader that runs 0.4.0
-    finds its incidents by that prefix, so a row never moves.
+    A row's ID starts with the `settings_id` that its receiver had when the incident opened. A row never moves.
     """
 
     def __init__(self, store: Store, proposer: Proposer) -> None:

@@ -51,8 +51,8 @@ async def save_and_change(api, token=ROOT):
 @pytest.mark.gate
 def test_reads_report_a_higher_index_after_a_restore():
     async def scenario(site):
-        server = await site.server(present_version="latest")
-        client = await site.client(server, present_version="latest")
+        server = await site.server()
+        client = await site.client(server)
         archive, lost_index = await save_and_change(server)
         await server.ok("PUT /v1/snapshot", archive)
         paths = [

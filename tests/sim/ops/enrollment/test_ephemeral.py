@@ -178,17 +178,10 @@ def test_removed_machine_cannot_reenroll_even_after_restore():
     simulate(scenario)
 
 
-def test_unsupported_features_are_rejected_with_0_3_0_server(monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "0.3.0")
-
+def test_only_clients_can_be_ephemeral():
     async def scenario(site):
         await site.found(**QUIET)
         await asyncio.sleep(2)
-        for route, body in (
-            ("tokens", {"Subject": "client", "TTL": 60, "RetireAfter": 60}),
-            ("rotation", {"Subject": "admin"}),
-        ):
-            assert "later than 0.3.0 on all servers: upgrade n1" in (await site.said(f"POST {ROUTES}{route}", body))[1]
         body = {"Subject": "server", "TTL": 60, "RetireAfter": 60}
         assert "for clients only" in (await site.said(f"POST {ROUTES}tokens", body))[1]
 

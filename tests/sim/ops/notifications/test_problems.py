@@ -547,7 +547,7 @@ def test_problem_list_warns_at_missing_service_tracking_limit(monkeypatch):
 
 
 def test_server_unable_to_track_missing_services_is_listed_as_problem(monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
+    monkeypatch.setattr("pyconsul_agent.server.core.VERSION", "")  # without our tag, it counts as Consul
 
     async def scenario(site):
         (problem,) = (await (await site.server("old")).ok("GET /v1/status/problems"))["Problems"]

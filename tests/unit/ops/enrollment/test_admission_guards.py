@@ -48,10 +48,10 @@ def admit(leader, request, *, is_ready=True):
     return f"admitted as {machine.role}"
 
 
-JOIN, OLD_JOIN = request(secret=SECRET), request(secret=SECRET, signs_nonce=False)
+JOIN = request(secret=SECRET)
 RETURN, EPHEMERAL_RETURN = request(voucher=voucher(CLIENT)), request(voucher=voucher(EPHEMERAL))
 AS_SERVER = request(agent_token=server_proof(TRUST, KEY))
-AS_0_3_0 = request(agent_token=token_secret("seed", KEY))
+WITH_AGENT_TOKEN = request(agent_token=token_secret("seed", KEY))
 OK, SERVER, UNKNOWN, RETIRED = "admitted as client", "admitted as server", "does not know", "machine was retired"
 CASES = {
     "valid token": ([TOKEN], {}, JOIN, OK),
@@ -91,17 +91,6 @@ CASES = {
     "promotion of a server": ([replace(CLIENT, role="server")], {}, replace(JOIN, promotes=True), SERVER),
     "promotion that a restore undid": ([CLIENT], {}, AS_SERVER, SERVER),
     "that promotion while a server is removed": ([CLIENT], {"removal": "server"}, AS_SERVER, OK),
-    "0.3.0 client": ([TOKEN], {"admin_salt": "ab"}, OLD_JOIN, OK),
-    "0.3.0 ephemeral client": ([EPHEMERAL_TOKEN], {}, OLD_JOIN, "cannot honor"),
-    "0.3.0 server": ([SERVER_TOKEN], {}, OLD_JOIN, SERVER),
-    "0.3.0 server after an admin rotation": ([SERVER_TOKEN], {"admin_salt": "ab"}, OLD_JOIN, "cannot honor"),
-    "0.3.0 server after trimming": ([SERVER_TOKEN], {"horizon": 3}, OLD_JOIN, "cannot honor"),
-    "0.3.0 server with ephemeral machines": (
-        [SERVER_TOKEN, replace(PREDECESSOR, name="e")],
-        {},
-        OLD_JOIN,
-        "cannot honor",
-    ),
     "return with a voucher": ([], {}, RETURN, OK),
     "return without proof": ([], {}, request(), UNKNOWN),
     "return with another key's voucher": ([], {}, request(voucher=voucher(NAMESAKE)), UNKNOWN),
@@ -112,8 +101,8 @@ CASES = {
     "return with an enrolled key": ([SAME_KEY], {}, RETURN, UNKNOWN),
     "return of a server": ([], {}, AS_SERVER, SERVER),
     "return of a listed server": ([], {"servers": (KEY,)}, RETURN, SERVER),
-    "return of 0.3.0": ([], {}, AS_0_3_0, OK),
-    "return of 0.3.0 after trimming": ([], {"horizon": 3}, AS_0_3_0, UNKNOWN),
+    "return with an agent token": ([], {}, WITH_AGENT_TOKEN, OK),
+    "return with an agent token after trimming": ([], {"horizon": 3}, WITH_AGENT_TOKEN, UNKNOWN),
     "ephemeral return after a restore": ([], RESTORED, EPHEMERAL_RETURN, OK),
     "ephemeral return without a restore": ([], {"takeover": Takeover(began=NOW)}, EPHEMERAL_RETURN, RETIRED),
     "ephemeral return long after the restore": (

@@ -65,10 +65,9 @@ def test_ephemeral_machine_is_retired_only_if_it_stays_gone(event):
     assert (leader.rows.machine("m") is None) == (event == "none")
 
 
-@pytest.mark.parametrize(("stage", "older", "is_trimmed"), [("", [], True), ("spread", [], False), ("", ["s2"], False)])
-def test_removed_keys_are_trimmed_only_when_upgraded_and_not_rotating(stage, older, is_trimmed):
+@pytest.mark.parametrize(("stage", "is_trimmed"), [("", True), ("spread", False)])
+def test_removed_keys_are_trimmed_only_when_not_rotating(stage, is_trimmed):
     leader = Leader(stage=stage, removed=tuple(f"{number:064x}" for number in range(stages.REMOVED_KEYS_MAX + 1)))
-    leader.presence.servers_lacking.return_value = older
     run(retirement_on(leader).clean_up())
     assert leader.machine_list.publish.called == is_trimmed
 

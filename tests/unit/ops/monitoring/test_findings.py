@@ -61,7 +61,6 @@ NO_LEADER = ReportedFault(kind="no-leader", severity="critical", node="b")
         (leader_observations(A, lifetimes=(Lifetime("connect-ca", "It", 0, 1, 0),)), "critical connect-ca-expired "),
         ({"peers": (Peer(name="b", can_report=False),)}, "unknown agent-unobserved b"),
         ({"peers": (Peer(name="b", report=Report(omitted=2)),)}, "unknown not-observed b"),
-        ({"peers": (Peer(name="b", is_server=True, report=Report(), has_probes=False),)}, "unknown agent-unobserved b"),
         ({"peers": (make_peer("b"),), "has_leader_report": False}, "unknown not-observed "),
         (leader_observations(A, B, C, failure_tolerance=0), "warning no-failure-tolerance "),
         (leader_observations(A, B, C, enrolled_servers=("A", "b", "c", "d")), "warning server-missing d"),

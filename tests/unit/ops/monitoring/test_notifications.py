@@ -95,24 +95,17 @@ def test_shown_response_hides_the_secrets_that_it_quotes():
 
 
 @pytest.mark.parametrize("reported", [None, {}, {"service-down//web": "critical"}])
-def test_stored_incident_begins_with_only_the_fields_of_0_4_0(reported):
+def test_incident_is_stored_as_one_json_value(reported):
     incident = Incident(
         problem=replace(WEB, down=("web",)), delivered_severity="critical", updates=1, reported=reported
     )
     text = INCIDENTS.codec.encode(incident)
-    first, _ = json.JSONDecoder().raw_decode(text)
-    assert first.keys() == {"ID", "Problem", "Since", "DeliveredSeverity", "ResolvedAt", "Resolution"}
-    assert first["Problem"].keys() == {"Kind", "Name", "Node", "Severity", "Summary", "Details", "Services"}
-    assert first["DeliveredSeverity"] == "", "the update is still waiting"
+    assert json.loads(text)["DeliveredSeverity"] == "critical"
     assert INCIDENTS.decode(text) == incident
 
 
-def test_stored_missing_service_begins_with_only_the_fields_of_0_5_0():
-    service = MissingService(name="db", removed_at_s=1)
-    text = MISSING_SERVICES.codec.encode(service)
-    first, _ = json.JSONDecoder().raw_decode(text)
-    assert first.keys() == {"Name", "Index", "Cause", "Node", "Instance", "Output", "WasEnrolled"}
-    assert MISSING_SERVICES.decode(text) == service
+def test_row_of_two_json_values_is_still_read():
+    assert MISSING_SERVICES.decode('{"Name":"db"}\n{"RemovedAt":1}') == MissingService(name="db", removed_at_s=1)
 
 
 def waiting_incidents():

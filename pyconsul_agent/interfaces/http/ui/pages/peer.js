@@ -131,7 +131,7 @@ export function importedServicePage(page) {
 /** @param {(Instance & { Node: { PeerName?: string } })[]} all */
 function instancesView(all) {
   if (all.some((instance) => !instance.Node.PeerName))
-    return empty("This agent cannot show imported services", "It presents a version of Consul before 1.13.");
+    return empty("This agent cannot show imported services", "It runs Consul before 1.13.");
   if (!all.length) return emptyList("No instances", "The peer has none, or does not export this service.");
   const rank = (/** @type {Instance} */ instance) => WORST_FIRST.indexOf(instanceHealth(instance.Checks));
   const shown = [...all].sort((one, other) => rank(one) - rank(other)).slice(0, SHOWN_MAX);

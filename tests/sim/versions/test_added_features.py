@@ -1,18 +1,16 @@
-"""Without `present_version`: the answers of 1.10.11 with the additions of later versions. In virtual time."""
+"""Features that Consul 1.10 lacks, also while one of its servers is in the cluster. In virtual time."""
 
 import asyncio
 import json
 
 import pytest
 
-from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.operator import RaftOperator
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
 from pyconsul_agent.structs.methods import CATALOG_REGISTER, OPERATOR_RAFT_TRANSFER_LEADER, TXN_APPLY
 from pyconsul_agent.structs.requests import RegisterRequest, TxnRequest
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
-from pyconsul_agent.version import DEFAULT, PRESENTABLE_VERSIONS, REFERENCE, STORED_FEATURES
 from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.single import register, send, with_agents
 
@@ -21,16 +19,7 @@ LOCALITY = {"Name": "web", "Locality": {"Region": "r"}}
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": "root", "agent": "root"}}
 
 
-def test_stored_features_are_on_by_default_and_off_in_reference_version():
-    assert all(getattr(DEFAULT, row) and not getattr(REFERENCE, row) for row in STORED_FEATURES)
-    assert DEFAULT.build == REFERENCE.build and not (DEFAULT.no_bad_request_prefix or DEFAULT.validates_keys)
-    assert (
-        VersionGate(REFERENCE).refusal("locality", "x") == "x needs present_version 1.16.4, but this agent has 1.10.11"
-    )
-    assert not VersionGate(PRESENTABLE_VERSIONS["1.16.4"]).refusal("locality", "x")
-
-
-def test_default_version_never_silently_ignores_newer_query_parameters():
+def test_agent_never_silently_ignores_newer_query_parameters():
     async def scenario(run):
         for name in ("web", "db"):
             await register(run, Service={"Service": name})
@@ -45,9 +34,8 @@ def test_default_version_never_silently_ignores_newer_query_parameters():
             assert (await send(run, "/v1/session/list?peer=other", method="GET", node=node))[0] == 400
         assert (await send(run, "/v1/kv/k", method="GET"))[0] == 404
         assert await send(run, "/v1/kv/k?partition=default", "v") == (200, "true")
-        assert (await send(run, "/v1/agent/check/pass/none"))[0] == 500, "a contradiction waits for a later version"
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 @pytest.mark.gate
@@ -75,16 +63,15 @@ def test_newer_features_are_rejected_until_old_consul_server_leaves(monkeypatch)
         for method, path, body in requests:
             assert (await send(run, path, body, method=method, node="client1"))[0] == 200, path
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
-@pytest.mark.parametrize(("version", "status"), [("", 200), ("1.10.11", 500)])
-def test_long_token_ttl_and_client_key_listing_depend_on_version(version, status):
+def test_token_may_live_for_a_month_and_a_client_lists_keys():
     async def scenario(run):
-        assert (await send(run, "/v1/acl/token?token=root", {"ExpirationTTL": "720h"}))[0] == status
-        assert (await send(run, "/v1/operator/keyring?token=root", method="GET", node="client1"))[0] == status
+        assert (await send(run, "/v1/acl/token?token=root", {"ExpirationTTL": "720h"}))[0] == 200
+        assert (await send(run, "/v1/operator/keyring?token=root", method="GET", node="client1"))[0] == 200
 
-    with_agents(scenario, version, acl=ACLS, encrypt="pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=")
+    with_agents(scenario, acl=ACLS, encrypt="pUqJrVyVRj5jsiYEkM/tFQYfWyJIv4s3XkvDwy7Cu5s=")
 
 
 @pytest.mark.gate
@@ -106,7 +93,7 @@ def test_force_leave_wan_affects_only_wan_pool():
             "far.dc2": 3,
         }
 
-    with_agents(scenario, "")
+    with_agents(scenario)
 
 
 @pytest.mark.gate
@@ -130,18 +117,17 @@ def test_leader_transfer_falls_back_to_grpc(monkeypatch, asked):
     run_example(scenario)
 
 
-def test_newer_version_strips_only_leading_bad_request_prefix():
+def test_agents_strips_only_leading_bad_request_prefix():
     async def scenario(run):
         assert await send(run, "/v1/discovery-chain/", method="GET") == (400, "Missing chain name")
         assert 'ID "Bad request: x"' in (await send(run, "/v1/agent/check/pass/Bad%20request:%20x"))[1]
 
-    with_agents(scenario, "1.16.4")
+    with_agents(scenario)
 
 
-@pytest.mark.parametrize(("version", "words"), [("1.10.11", "Connect proxy"), ("1.16.4", "connect-proxy")])
-def test_server_formats_errors_for_consul_agents(version, words):
+def test_server_formats_errors_for_consul_agents():
     async def scenario(run):
-        client, text = run.nodes["client1"], f"Port or SocketPath must be set for a {words}"
+        client, text = run.nodes["client1"], "Port or SocketPath must be set for a connect-proxy"
         proxy = NodeService(service="p", kind="connect-proxy", proxy=ConnectProxyConfig(destination_service_name="db"))
         registration = RegisterRequest(datacenter="dc1", node="n", address="10.9.0.1", service=proxy)
         with pytest.raises(RPCError, match=text):
@@ -150,4 +136,4 @@ def test_server_formats_errors_for_consul_agents(version, words):
         reply = await client.process.call(lambda: client.agent.delegate.call(TXN_APPLY, request))
         assert text in reply.errors[0].what
 
-    with_agents(scenario, version)
+    with_agents(scenario)
