@@ -10,7 +10,7 @@ groups:
         expr: max by (kind) (consul_agent_findings{severity="warning"}) > 0
         for: 10m
         annotations: {summary: "{{ $labels.kind }}: run `pyconsul troubleshoot` to see the affected nodes and the fix"}
-      # Members that run Consul or an older pyconsul are always reported as unobserved.
+      # Members that run Consul are always reported as unobserved.
       - alert: ConsulNotObserved
         expr: max by (kind) (consul_agent_findings{severity="unknown", kind!="agent-unobserved"}) > 0
         for: 10m
