@@ -31,7 +31,7 @@ def stats(
             **({"join_error": join_error} if join_error else {}),
             **({"name_taken_by": name_taken_by} if name_taken_by else {}),
         },
-        "build": {"prerelease": "", "revision": CONSUL_REVISION, "version": version},
+        "build": {"prerelease": "", "revision": CONSUL_REVISION, "version": version, "version_metadata": ""},
         "runtime": runtime_stats(len(asyncio.all_tasks())),
         **node_stats,
     }

@@ -1,4 +1,4 @@
-"""Formats the startup banner in the modern (Consul 1.10) or classic (Consul 0.5) style.
+"""Formats the startup banner in the modern (Consul 1.16) or classic (Consul 0.5) style.
 
 The classic output is `banner_header`, the console lines about joining, `banner` once the listeners are up, and then the
 buffered log. The modern output is `banner` followed by the log. JSON logging has no banner.
@@ -6,7 +6,7 @@ buffered log. The modern output is `banner` followed by the log. JSON logging ha
 
 from __future__ import annotations
 
-from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.options import Options, PortTLS
 from pyconsul_agent.hostport import endpoint
 
 _BANNER_FOOTER = "\n==> Log data will now stream in as it occurs:\n\n"
@@ -53,7 +53,11 @@ def _rows(rows: list[tuple[str, str]], width: int) -> str:
 
 def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> str:
     ports = options.ports
-    tls = options.tls.internal_rpc
+    tls = options.tls
+    rpc_outgoing = (
+        f"Verify Outgoing: {_format_bool(tls.internal_rpc.verify_outgoing)} "
+        f"(Verify Hostname: {_format_bool(tls.internal_rpc.verify_server_hostname)})"
+    )
     segment = "<all>" if options.server else ""
     auto_encrypt = options.auto_encrypt.tls or options.auto_encrypt.allow_tls
     rows = [
@@ -65,17 +69,23 @@ def _modern_banner(options: Options, node_id: str, gossip_encrypted: bool) -> st
         (
             "Client Addr",
             f"[{' '.join(options.resolved.client)}] (HTTP: {_port(ports.http)}, HTTPS: {_port(ports.https)}, "
-            f"gRPC: {_port(ports.grpc)}, DNS: {_port(ports.dns)})",
+            f"gRPC: {_port(ports.grpc)}, gRPC-TLS: {_port(ports.grpc_tls)}, DNS: {_port(ports.dns)})",
         ),
         ("Cluster Addr", f"{options.resolved.advertise} (LAN: {ports.serf_lan}, WAN: {_port(ports.serf_wan)})"),
-        (
-            "Encrypt",
-            f"Gossip: {_format_bool(gossip_encrypted)}, TLS-Outgoing: {_format_bool(tls.verify_outgoing)}, "
-            f"TLS-Incoming: {_format_bool(tls.verify_incoming)}, "
-            f"Auto-Encrypt-TLS: {_format_bool(auto_encrypt)}",
-        ),
+        ("Gossip Encryption", _format_bool(gossip_encrypted)),
+        ("Auto-Encrypt-TLS", _format_bool(auto_encrypt)),
+        ("ACL Enabled", _format_bool(options.acl.enabled)),
+        ("ACL Default Policy", options.acl.default_policy),
+        ("HTTPS TLS", _tls_summary(tls.https, f"Verify Outgoing: {_format_bool(tls.https.verify_outgoing)}")),
+        ("gRPC TLS", _tls_summary(tls.grpc)),
+        ("Internal RPC TLS", _tls_summary(tls.internal_rpc, rpc_outgoing)),
     ]
-    return "==> Starting Consul agent...\n" + _rows(rows, 18) + _BANNER_FOOTER
+    return "==> Starting Consul agent...\n" + _rows(rows, 22) + _BANNER_FOOTER
+
+
+def _tls_summary(port: PortTLS, *outgoing: str) -> str:
+    version = port.tls_min_version.replace("tls1", "TLSv1_")
+    return ", ".join((f"Verify Incoming: {_format_bool(port.verify_incoming)}", *outgoing, f"Min Version: {version}"))
 
 
 def _classic_banner(options: Options, gossip_encrypted: bool) -> str:

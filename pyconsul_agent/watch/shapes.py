@@ -121,6 +121,7 @@ def reshape_check(source: Mapping[str, Any]) -> JSONObject:
         ("ServiceName", ""),
         ("ServiceTags", None),
         ("Type", ""),
+        ("ExposedPort", 0),
     )
     check["Definition"] = _pick_fields(
         definition,
@@ -134,7 +135,10 @@ def reshape_check(source: Mapping[str, Any]) -> JSONObject:
         ("TLSServerName", ""),
         ("TLSSkipVerify", False),
         ("TCP", ""),
+        ("TCPUseTLS", False),
+        ("UDP", ""),
         ("GRPC", ""),
+        ("OSService", ""),
         ("GRPCUseTLS", False),
     )
     return {**check, **_pick_fields(source, ("CreateIndex", 0), ("ModifyIndex", 0))}

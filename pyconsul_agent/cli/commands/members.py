@@ -87,16 +87,17 @@ def _format_address(member: Mapping[str, Any]) -> str:
 
 
 def _standard_rows(members: Sequence[Mapping[str, Any]]) -> list[list[str]]:
-    rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Segment"]]
+    rows = [["Node", "Address", "Status", "Type", "Build", "Protocol", "DC", "Partition", "Segment"]]
     kinds = {"consul": "server", "node": "client"}
     for member in members:
         tags = member["Tags"]
         build = tags.get("build", "").partition(":")[0] if tags.get("build") else "< 0.3"
         row = [member["Name"], _format_address(member), _status_name(member)]
         if tags.get("role") in kinds:
-            row += [kinds[tags["role"]], build, tags.get("vsn", ""), tags.get("dc", ""), tags["segment"]]
+            row += [kinds[tags["role"]], build, tags.get("vsn", ""), tags.get("dc", "")]
+            row += [tags.get("ap") or "default", tags["segment"]]
         else:
-            row += ["unknown", "", "", "", ""]
+            row += ["unknown", "", "", "", "", ""]
         rows.append(row)
     return rows
 

@@ -11,7 +11,7 @@ from pyconsul_agent.cli.commands.acl.shared import Row
 from pyconsul_agent.record import Record
 from pyconsul_agent.wire.go import gojson
 
-_ZERO_VALUES = {"Datacenters": None, "Config": None, "Hash": None, "Local": False, "Legacy": False}
+_ZERO_VALUES = {"Datacenters": None, "Config": None, "Hash": None, "Local": False}
 _TIMESTAMP_PATTERN = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
 
 

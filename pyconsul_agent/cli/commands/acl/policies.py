@@ -97,7 +97,8 @@ def _read_stored(context: Context, policy_id: str) -> Row:
 
 
 def _read(context: Context, arguments: Sequence[str]) -> None:
-    _show(context, _read_stored(context, POLICY.chosen_id(context, MISSING_SELECTOR_ERROR)))
+    policy_id = POLICY.chosen_id(context, MISSING_SELECTOR_ERROR, "Error policy not found:")
+    _show(context, _read_stored(context, policy_id))
 
 
 def _list(context: Context, arguments: Sequence[str]) -> None:
