@@ -6,7 +6,6 @@ import contextlib
 import json
 import socket
 from collections.abc import Callable
-from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
@@ -14,33 +13,23 @@ from typing import Any
 from conformance.differences.caller import Caller
 from conformance.differences.messages import AGENT_IDS, ROOT, SNAPSHOT, Json, Reply, Request
 from conformance.differences.xds_stream import Stream
+from conformance.recordings import RECORDED_VERSION
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
+from tests.support.agents import Program
 from tests.support.processes import DNS_PORT, HTTP_PORT, OURS, AgentProcess, words_of
 from tests.support.waiting import wait_for
 
-LATER, EARLIER = "1.16.4", "1.10.11"
-BINARIES = {LATER: "CONSUL_116", EARLIER: "CONSUL_110"}
-"""The environment variable that points to each Consul version's binary."""
+CONSUL_VARIABLE = "CONSUL_116"
+"""The environment variable that points to Consul's binary."""
 GRPC_PORT = 8502
 TIMEOUT_S = 30.0
 
 
-@dataclass(frozen=True)
-class Program:
-    """The command that starts an agent. pyconsul presents 1.16.4 when compared with it, and its default otherwise."""
-
-    words: tuple[str, ...]
-    version: str
-    is_latest: bool = False
-    """Whether pyconsul presents `latest` instead."""
-
-
-def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = True, number: int = 0) -> Json:
+def configuration(*, acl: bool, grpc: bool = True, server: bool = True, number: int = 0) -> Json:
     """Return the configuration shared by all agents, including simulated ones."""
-    ports = {"dns": DNS_PORT, "grpc": GRPC_PORT if grpc else -1, "serf_wan": -1} | (
-        {"grpc_tls": -1} if version == LATER else {}
-    )
+    ports = {"dns": DNS_PORT, "grpc": GRPC_PORT if grpc else -1, "serf_wan": -1, "grpc_tls": -1}
     ports |= {"expose_min_port": 30000, "expose_max_port": 39999}
-    tokens = {"initial_management" if version == LATER else "master": ROOT, "agent": ROOT, "default": ROOT}
+    tokens = {"initial_management": ROOT, "agent": ROOT, "default": ROOT}
     return {
         "server": server,
         "node_id": AGENT_IDS[number],
@@ -56,7 +45,7 @@ def configuration(version: str, *, acl: bool, grpc: bool = True, server: bool = 
     } | ({"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}} if acl else {})
 
 
-def prepare(caller: Caller, version: str) -> None:
+def prepare(caller: Caller) -> None:
     """Wait for the leader's one-time initialization, so that every sequence starts from the same state."""
     line = caller.line
     line.wait_for(lambda: b"lan_ipv4" in line.http("GET", "/v1/catalog/nodes").body, "the agent's own node")
@@ -70,8 +59,7 @@ def prepare(caller: Caller, version: str) -> None:
         line.http("PUT", "/v1/config", b'{"Kind": "service-defaults", "Name": "first"}')
         return bool(caller.read(Request("A", "first.virtual")).body)
 
-    if version == LATER:
-        line.wait_for(assigns_virtual_ips, "virtual IPs")
+    line.wait_for(assigns_virtual_ips, "virtual IPs")
     line.wait_for(takes_intentions, "intentions as config entries")
 
 
@@ -92,17 +80,15 @@ class Agent:
     """A running agent, which implements `Line` over a persistent HTTP connection."""
 
     def __init__(self, program: Program, name: str, address: str, folder: Path, config: Json) -> None:
-        self.name, self.address, self._is_ours = name, address, program.words == OURS
+        self.name, self.address, self._is_ours = name, address, program == OURS
         file = folder / f"{address}.json"
         file.write_text(json.dumps(config))
         self._data_dir = folder / address
         self._definitions = folder / f"{address}-definitions.json"
         self.define("{}")
         flags = [f"-config-file={path}" for path in (file, self._definitions)]
-        words = words_of(program.words, name, address, self._data_dir, *flags)
-        environ = {"PYCONSUL_PRESENT_VERSION": LATER if program.version == LATER else "", "TMPDIR": str(folder)}
-        if program.is_latest:
-            environ["PYCONSUL_PRESENT_VERSION"] = "latest"
+        words = words_of(program, name, address, self._data_dir, *flags)
+        environ = {PRESENT_VERSION_VARIABLE: RECORDED_VERSION, "TMPDIR": str(folder)}
         self.process = AgentProcess(words, address, folder / f"{address}.log", environ=environ).start()
         self._connection = self.connect()
 

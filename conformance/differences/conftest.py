@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from conformance.differences.agents import BINARIES, LATER, Program
+from conformance.differences.agents import CONSUL_VARIABLE
 from conformance.differences.families import FAMILIES
 from conformance.differences.pair import LAYOUTS, LEADERS, Pair, Setup
 from tests.support.addresses import claimed_net, worker_ip
@@ -23,7 +23,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--seeds", default=f"1-{len(FAMILIES)}", help="N, A-B, or fresh:COUNT")
     add("--layouts", default="apart", help=f"some of {','.join(LAYOUTS)}, which the seeds take in turn")
     add("--families", default=",".join(FAMILIES), help="some of %(default)s, which the seeds take in turn")
-    add("--beside", default=LATER, choices=BINARIES, help="the version of Consul: $CONSUL_116 or $CONSUL_110")
     add("--control", action="store_true", help="Consul takes our place too, so nothing may differ")
     add("--shrinks", default=2, type=int, help="how many findings of a seed are shrunk")
     add("--findings", default="build/differences", help="the folder for the sequences of findings")
@@ -36,7 +35,7 @@ def pytest_configure(config: pytest.Config) -> None:
         if unknown := set(config.getoption(option).split(",")) - set(choices):
             raise pytest.UsageError(f"--{option}: no {', '.join(sorted(unknown))}; there are {', '.join(choices)}")
     if not _list_cases(config):
-        raise pytest.UsageError("no seed fits these --seeds, --families, --layouts and --beside")
+        raise pytest.UsageError("no seed fits these --seeds, --families and --layouts")
 
 
 def _parse_seeds(config: pytest.Config) -> range:
@@ -56,10 +55,6 @@ def _list_cases(config: pytest.Config) -> list[tuple[str, str, int]]:
         for layout in config.getoption("layouts").split(",")
         for family in config.getoption("families").split(",")
         if not ((FAMILIES[family].is_local or FAMILIES[family].is_peered) and layout in LEADERS)
-        and (
-            family not in ("api", "later", "local", "peering", "sites", "jwt", "transparent")
-            or config.getoption("beside") == LATER
-        )
     ]
     cases = [(*choices[seed % len(choices)], seed) for seed in _parse_seeds(config) if choices]
     return sorted(
@@ -95,11 +90,10 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, config: p
 @pytest.fixture(scope="session")
 def pair_of(pytestconfig: pytest.Config) -> Iterator[Callable[..., Pair]]:
     """Provide the agents for a layout, with or without ACLs. They keep running until a test needs different ones."""
-    version = pytestconfig.getoption("beside")
-    if not (binary := os.environ.get(BINARIES[version])):
-        raise Missing(f"${BINARIES[version]} names no binary of Consul {version}")
-    real = Program((binary,), version)
-    our_program = real if pytestconfig.getoption("control") else Program(OURS, version)
+    if not (binary := os.environ.get(CONSUL_VARIABLE)):
+        raise Missing(f"${CONSUL_VARIABLE} names no binary of Consul 1.16.4")
+    real = (binary,)
+    our_program = real if pytestconfig.getoption("control") else OURS
     with claimed_net(worker_ip("127.0.77")) as net:
         pair = Pair(Setup(our_program, real), net)
 

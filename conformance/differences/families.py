@@ -50,8 +50,6 @@ UI_VIEWS = """internal/ui/services internal/ui/nodes internal/ui/gateway-service
     internal/ui/gateway-intentions/{g} internal/ui/service-topology/{s}?kind="""
 PEER_VIEWS = """health/service/{s}?peer=p health/service/web?passing&peer=p health/service/web?tag=v1&peer=p
     SRV:{s}.service.p.peer A:{n}.node.p.peer"""
-LATER_READS = re.compile(r"\.virtual|merge-central-config|catalog/services\?filter")
-"""Reads that pyconsul supports by default but Consul 1.10.11 does not."""
 
 
 @dataclass(frozen=True)
@@ -151,11 +149,8 @@ def make_read(text: str, token: str = "") -> Request:
     return Request(method, path, token=token, route=text)
 
 
-def family_reads(family: str, *, include_later: bool = True) -> list[Request]:
-    """Return the reads that follow each write.
-
-    Unless `include_later` is true, include only those that 1.10.11 supports.
-    """
+def family_reads(family: str) -> list[Request]:
+    """Return the reads that follow each write."""
     reads = []
     for is_stored, routes in ((True, FAMILIES[family].rows), (False, FAMILIES[family].views)):
         for route in routes.split():
@@ -165,4 +160,4 @@ def family_reads(family: str, *, include_later: bool = True) -> list[Request]:
                 text = ("" if route[0].isupper() else "/v1/") + route.lstrip("@").replace(mark, name)
                 tokens = SECRETS if route[0] == "@" else [""]
                 reads += [replace(make_read(text, token), route=bare, stored=is_stored) for token in tokens]
-    return [read for read in reads if include_later or not LATER_READS.search(read.path)]
+    return reads

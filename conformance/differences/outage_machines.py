@@ -45,8 +45,7 @@ class RealMachines:
             file = directory / f"{name}.json"
             file.write_text(json.dumps(configuration(name, addresses)))
             words = words_of(program, name, address, directory / name, f"-config-file={file}")
-            environ = {"PYCONSUL_PRESENT_VERSION": "latest"}
-            self._processes[name] = AgentProcess(words, address, directory / f"{name}.log", environ=environ).start()
+            self._processes[name] = AgentProcess(words, address, directory / f"{name}.log").start()
 
     def close(self) -> None:
         for process in self._processes.values():
@@ -97,7 +96,7 @@ class SimulatedMachines:
         self.site = Site(make_env(world, world.host("10.0.0.200")).net, addresses)
         self.cluster = Cluster(world)
         for name, address in addresses.items():
-            settings = {"ports": {"dns": 8600}, "present_version": "latest"} | configuration(name, addresses)
+            settings = {"ports": {"dns": 8600}} | configuration(name, addresses)
             self.cluster.add(name, address, **settings)
         self.cluster.start(interval_s=4 / agent_count)
 
@@ -140,7 +139,7 @@ class EnrolledMachines(SimulatedMachines):
         """Create the cluster on the first server, and join the other machines with tokens."""
         world = self.cluster.world
         addresses = _addresses("10.0.0")
-        settings = {"ports": {"dns": 8600}, "present_version": "latest"}
+        settings = {"ports": {"dns": 8600}}
         first = self.cluster.add(SERVERS[0], addresses[SERVERS[0]], server=True, **settings)
         first.init = True
         first.start()

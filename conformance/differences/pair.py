@@ -13,13 +13,14 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from conformance.differences.agents import Agent, ConsulDeadlock, Program, configuration, prepare
+from conformance.differences.agents import Agent, ConsulDeadlock, configuration, prepare
 from conformance.differences.caller import Caller, Line
 from conformance.differences.compare import Difference, compare
 from conformance.differences.families import KINDS, NODES
 from conformance.differences.messages import PEER, PEER_CLUSTER, RESTART, SNAPSHOT, Json, Reply, Request
 from conformance.differences.site_writes import AT_THE_PEER
 from conformance.differences.watchers import REFRESHED_PATHS, Watchers
+from tests.support.agents import Program
 from tests.support.waiting import TimedOut, wait_for
 
 LAYOUTS = {
@@ -205,7 +206,7 @@ class Pair:
             leader, path = sides[self._leader].server, "/v1/operator/raft/configuration"
             leader.wait_for(lambda: leader.http("GET", path).body.count(b'"Voter":true') == 2, "two voters")
         for side in sides if self._leader is None else [sides[self._leader]]:
-            prepare(side.caller, self.setup.real.version)
+            prepare(side.caller)
             if self.setup.peered:
                 side.export_to(self._importer(sides.index(side)), AT_THE_PEER if self.setup.grpc else ())
             side.empty = side.server.http("GET", SNAPSHOT).body
@@ -226,7 +227,7 @@ class Pair:
 
     def _importer(self, at: int) -> Agent:
         program = (self.setup.ours, self.setup.real)[at]
-        ports = configuration(program.version, acl=False, grpc=False)["ports"] | {"grpc_tls": 8503}
+        ports = configuration(acl=False, grpc=False)["ports"] | {"grpc_tls": 8503}
         connect = {"enabled": True, "ca_config": {"cluster_id": PEER_CLUSTER}}
         return self._agent(program, "importer", 31 + at, {"bootstrap": True, "ports": ports, "connect": connect}, 1)
 
@@ -235,14 +236,7 @@ class Pair:
 
     def _agent(self, program: Program, name: str, host: int, role: Json, number: int) -> Agent:
         assert self._folder is not None
-        config = (
-            configuration(
-                program.version, acl=self.setup.acl, grpc=self.setup.grpc, server=name != "client", number=number
-            )
-            | role
-        )
-        if self.setup.only_local:  # only `latest` numbers checks and ignores a changed `Status` as Consul does
-            program = replace(program, is_latest=True)
+        config = configuration(acl=self.setup.acl, grpc=self.setup.grpc, server=name != "client", number=number) | role
         self._agents.append(Agent(program, name, f"{self._net}.{host}", self._folder, config))
         return self._agents[-1]
 

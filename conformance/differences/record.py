@@ -1,6 +1,6 @@
 """Record Consul's responses to the saved sequences.
 
-    CONSUL_116=PATH CONSUL_110=PATH python -m conformance.differences.record [NAME...]
+    CONSUL_116=PATH python -m conformance.differences.record [NAME...]
 
 By default, all sequences are recorded. Each runs on two Consul agents, and is rejected if they disagree. A mixed
 sequence is written to a pyconsul leader, and the responses of a Consul follower are recorded.
@@ -14,7 +14,7 @@ import time
 from contextlib import closing
 
 from conformance.differences import sequences
-from conformance.differences.agents import BINARIES, Program
+from conformance.differences.agents import CONSUL_VARIABLE
 from conformance.differences.caller import Caller
 from conformance.differences.compare import unequal
 from conformance.differences.messages import SNAPSHOT, Reply, with_option
@@ -58,19 +58,17 @@ def record(pair: Pair, name: str) -> bool:
 def main(names: list[str]) -> int:
     """Record the named sequences and return the exit code."""
     saved_sequences = {name: sequences.load(name) for name in sequences.list_names() if name in names or not names}
-    if set(names) - set(saved_sequences) or not all(
-        os.environ.get(BINARIES[sequence.beside]) for sequence in saved_sequences.values()
-    ):
+    if set(names) - set(saved_sequences) or not os.environ.get(CONSUL_VARIABLE):
         print(__doc__, file=sys.stderr)
         return 2
     results = []
     sequences.RECORDINGS.mkdir(exist_ok=True)
-    kinds = {name: (sequence.beside, sequence.mixed, sequence.needs_acls) for name, sequence in saved_sequences.items()}
-    for version, is_mixed, acl in sorted(set(kinds.values())):
-        consul = Program((os.environ[BINARIES[version]],), version)
-        setup = Setup(Program(OURS, version), consul, "ours-leads", acl) if is_mixed else Setup(consul, consul, acl=acl)
+    kinds = {name: (sequence.mixed, sequence.needs_acls) for name, sequence in saved_sequences.items()}
+    for is_mixed, acl in sorted(set(kinds.values())):
+        consul = (os.environ[CONSUL_VARIABLE],)
+        setup = Setup(OURS, consul, "ours-leads", acl) if is_mixed else Setup(consul, consul, acl=acl)
         with claimed_net("127.0.77") as net, closing(Pair(setup, net)) as pair:
-            results += [record(pair, name) for name, kind in kinds.items() if kind == (version, is_mixed, acl)]
+            results += [record(pair, name) for name, kind in kinds.items() if kind == (is_mixed, acl)]
     print(f"{results.count(True)} passed, {results.count(False)} failed")
     return int(not all(results))
 

@@ -48,13 +48,13 @@ class Finding:
             [*lines, f"  ours: {json.dumps(difference.ours)[:700]}", f"  real: {json.dumps(difference.real)[:700]}"]
         )
 
-    def save(self, folder: Path, prefix: str, layout: str, beside: str) -> Path:
+    def save(self, folder: Path, prefix: str, layout: str) -> Path:
         """Save the finding as a sequence file."""
         difference = self.difference
         folder.mkdir(parents=True, exist_ok=True)
         path = folder / f"{prefix}-{'-'.join(re.findall('[a-z0-9]+', difference.kind.lower()))}.json"
         reads = [difference.read] if difference.read else []
-        path.write_text(SavedSequence(difference.kind, layout in LEADERS, self.steps, reads, beside).text())
+        path.write_text(SavedSequence(difference.kind, layout in LEADERS, self.steps, reads).text())
         return path
 
 

@@ -1,6 +1,6 @@
 """Loads and saves shrunk sequences, and collects an agent's responses to them.
 
-A file has `about`, `mixed`, `requests` and `reads`, and `beside` unless that is 1.16.4.
+A file has `about`, `mixed`, `requests` and `reads`.
 A request is `[method, path, body]`, with a fourth item for `token` and `makes` where needed; without `makes`, what a
 request creates is numbered by its kind. A read is a path, `A:name`, `SRV:name`, `SYNCED:path` or `ENVOY:proxy`,
 or a list of that and a token.
@@ -15,10 +15,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from conformance.differences.agents import LATER
 from conformance.differences.caller import Caller
 from conformance.differences.families import make_read
-from conformance.differences.messages import SNAPSHOT, SYNCED, Json, Request
+from conformance.differences.messages import SNAPSHOT, Json, Request
 
 SEQUENCES = Path(__file__).parent / "sequences"
 RECORDINGS = Path(__file__).parent / "recordings"
@@ -42,8 +41,6 @@ class SavedSequence:
     mixed: bool
     steps: list[Request]
     reads: list[Request]
-    beside: str = LATER
-    """The Consul version that serves as the reference."""
 
     @property
     def needs_acls(self) -> bool:
@@ -51,11 +48,6 @@ class SavedSequence:
             request.token or request.path.startswith("/v1/acl/") or '"JWT"' in str(request)
             for request in (*self.steps, *self.reads)
         )
-
-    @property
-    def needs_latest(self) -> bool:
-        """Whether it reads what an agent has synced, as the `local` family does, in which we present `latest`."""
-        return any(read.method == SYNCED for read in self.reads)
 
     def text(self) -> str:
         """Return the contents of the sequence's file."""
@@ -65,7 +57,6 @@ class SavedSequence:
             requests.append([step.method, step.path, step.body, *([options] if options else [])])
         read_specs = [[_format_read(read), read.token] if read.token else _format_read(read) for read in self.reads]
         head = f'"about": {json.dumps(self.about)},\n"mixed": {json.dumps(self.mixed)}'
-        head += "" if self.beside == LATER else f',\n"beside": "{self.beside}"'
         return f'{{\n{head},\n"requests": {one_per_line(requests)},\n"reads": {json.dumps(read_specs)}\n}}\n'
 
     def answers(self, caller: Caller, pause: Callable[[float], object]) -> list[Json]:
@@ -115,4 +106,4 @@ def parse(text: str) -> SavedSequence:
             options.setdefault("makes", f"<{kind}{created_counts[kind]}>")
         steps.append(Request(method, path, body, **options))
     reads = [make_read(spec) if isinstance(spec, str) else make_read(*spec) for spec in document["reads"]]
-    return SavedSequence(document["about"], document["mixed"], steps, reads, document.get("beside", LATER))
+    return SavedSequence(document["about"], document["mixed"], steps, reads)

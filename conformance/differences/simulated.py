@@ -8,10 +8,11 @@ import json
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from conformance.differences.agents import GRPC_PORT, LATER, TIMEOUT_S, configuration, prepare
+from conformance.differences.agents import GRPC_PORT, TIMEOUT_S, configuration, prepare
 from conformance.differences.caller import Caller
 from conformance.differences.messages import SNAPSHOT, Reply
 from conformance.differences.xds_stream import Stream
+from conformance.recordings import RECORDED_VERSION
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.sim.cluster import Cluster, Node
@@ -78,21 +79,20 @@ class SimulatedLine:
 
 
 @contextlib.contextmanager
-def run_simulated_server(version: str, *, acl: bool, is_latest: bool = False) -> Iterator[SimulatedLine]:
-    """Run a simulated server for comparison with this Consul version.
+def run_simulated_server(*, acl: bool) -> Iterator[SimulatedLine]:
+    """Run a simulated server for comparison with Consul.
 
     It starts in the same state as real agents do for a sequence, and must not log an internal error.
     """
     with World(seed=1) as world:
         cluster = Cluster(world)
-        version_options = {"present_version": "latest" if is_latest else LATER} if version == LATER else {}
         node = cluster.add(
-            "server0", SimulatedLine.address, **configuration(version, acl=acl), **version_options, bootstrap=True
+            "server0", SimulatedLine.address, **configuration(acl=acl), present_version=RECORDED_VERSION, bootstrap=True
         )
         line = SimulatedLine(world, node)
         node.start()
         world.run(cluster.until("the server runs", lambda: node.running, TIMEOUT_S))
-        prepare(Caller(line), version)
+        prepare(Caller(line))
         assert line.http("PUT", SNAPSHOT, line.http("GET", SNAPSHOT).body).status == 200
         yield line
         world.run(cluster.stop())

@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 
-from conformance.differences.agents import BINARIES, LATER
+from conformance.differences.agents import CONSUL_VARIABLE
 from conformance.differences.applications import Api
 from conformance.differences.heartbeats import TTL_S, reporting_instances
 from conformance.differences.outage_machines import EnrolledMachines, RealMachines, SimulatedMachines
@@ -163,8 +163,8 @@ async def observe(program, subnet, directory):
 
 @pytest.mark.long
 async def test_applications_see_no_more_errors_than_with_consul(tmp_path):
-    if not (consul := os.environ.get(BINARIES[LATER])):
-        raise Missing(f"${BINARIES[LATER]} names no binary of Consul {LATER}")
+    if not (consul := os.environ.get(CONSUL_VARIABLE)):
+        raise Missing(f"${CONSUL_VARIABLE} names no binary of Consul 1.16.4")
     with claimed_net(worker_ip("127.0.78")) as our_subnet, claimed_net(worker_ip("127.0.79")) as consul_subnet:
         ours, theirs = await asyncio.gather(
             observe(OURS, our_subnet, tmp_path / "pyconsul"), observe((consul,), consul_subnet, tmp_path / "consul")

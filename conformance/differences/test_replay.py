@@ -15,7 +15,7 @@ def test_sequence_responses_match_recording(name):
     """The answers to its writes, and to its reads after every write."""
     recording, sequence = sequences.RECORDINGS / f"{name}.json", sequences.load(name)
     assert recording.exists(), f"no recording: run `python -m conformance.differences.record {name}`"
-    with run_simulated_server(sequence.beside, acl=sequence.needs_acls, is_latest=sequence.needs_latest) as line:
+    with run_simulated_server(acl=sequence.needs_acls) as line:
         answers = sequence.answers(Caller(line), line.pause)
     assert list(unequal(answers, json.loads(recording.read_text()))) == [], sequence.about
 

@@ -93,19 +93,6 @@ def test_seeded_sequence_is_reproducible_and_round_trips_through_text(family):
     assert sequences.parse(text) == sequences.SavedSequence("about", True, Writer(7, family).sequence(), reads)
 
 
-def test_newer_fields_are_not_generated_for_1_10():
-    """Our default version takes them, and 1.10.11 does not."""
-    for include_later in (True, False):
-        text = str(
-            [
-                Writer(seed, family).sequence(include_later=include_later)
-                for seed in range(30)
-                for family in ("kv", "mesh")
-            ]
-        )
-        assert {word in text for word in ("Locality", "get-or-empty", "Targets", "'Addresses'")} == {include_later}
-
-
 def test_allowlist_and_denylist_rules_are_equivalent():
     """Ours are of the first form, Consul's of either."""
     by_suffix = {"authenticated": {"principal_name": {"suffix": "/svc/web"}}}

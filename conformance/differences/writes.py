@@ -15,8 +15,6 @@ from conformance.differences.shrink import smaller
 from conformance.differences.site_writes import SiteWriter
 from conformance.differences.transparent_writes import TransparentWriter
 
-LATER_MEMBERS = {"Locality", "MaxInboundConnections", "Targets", "IdleTimeout"}
-"""Fields that `StateWriter` generates but Consul 1.10.11 does not support."""
 NOT_RESTORED = re.compile("serfHealth")
 """Matches the check whose nodes a newly established leader reaps at an unpredictable time."""
 
@@ -24,8 +22,8 @@ NOT_RESTORED = re.compile("serfHealth")
 class Writer(APIGatewayWriter, LocalWriter, SiteWriter, TransparentWriter):
     """Generates the requests for one seed."""
 
-    def sequence(self, *, include_later: bool = True) -> list[Request]:
-        """Return the seed's requests. Unless `include_later` is true, use only features that 1.10.11 supports."""
+    def sequence(self) -> list[Request]:
+        """Return the seed's requests."""
         family = FAMILIES[self.family]
         pairs = [word.split(":") for word in family.writes.split()]
         names = [name for name, weight in pairs for _ in range(int(weight))]
@@ -57,7 +55,7 @@ class Writer(APIGatewayWriter, LocalWriter, SiteWriter, TransparentWriter):
                 steps.append(replace(getattr(self, name)(), token=token))
         if family.is_local and '"Limits"' in " ".join(map(str, steps)):  # the manual says how the two are merged
             steps = [replace(step, body=_without(step.body, {"limits"})) for step in steps]
-        return steps if include_later else [_as_of_1_10(step) for step in steps]
+        return steps
 
     def jwt_provider(self) -> Request:
         return tokens.provider(self, self.one(*tokens.PROVIDERS))
@@ -215,23 +213,3 @@ def _without(value: Any, members: set[str]) -> Any:
     if not isinstance(value, dict):
         return value
     return {key: _without(child, members) for key, child in value.items() if key not in members}
-
-
-def _as_of_1_10(step: Request) -> Request:
-    """Strip the additions listed in docs/reference/versions.md from a step, as 1.10.11 rejects or ignores them."""
-    is_entry_deletion = step.method == "DELETE" and step.path.startswith("/v1/config/")
-    body = _drop_later_fields(step.body, LATER_MEMBERS | ({"ExposedPort"} if step.path == "/v1/txn" else set()))
-    return replace(step, path=step.path.partition("?")[0] if is_entry_deletion else step.path, body=body)
-
-
-def _drop_later_fields(value: Any, members: set[str]) -> Any:
-    if isinstance(value, list):
-        return [_drop_later_fields(child, members) for child in value]
-    if not isinstance(value, dict):
-        return "get" if value == "get-or-empty" else value
-    if value.get("Protocol") == "grpc" and "Services" in value:
-        value = value | {"Services": value["Services"][:1]}
-    later_fields = members | {"service-resolver": {"RequestTimeout"}, "service-defaults": {"Destination"}}.get(
-        value.get("Kind"), set()
-    )
-    return {key: _drop_later_fields(child, members) for key, child in value.items() if key not in later_fields}
