@@ -28,8 +28,6 @@ policy update -id {id} -name p -no-merge
 policy create -name p
 policy create -name bad -rules 'acl = "list"'
 policy create -name bad -rules @missing.hcl
-policy create -name bad -rules x -from-token y
-policy create -name bad -from-token anonymous
 policy read -id global-management
 policy delete -id zz
 policy delete
@@ -48,14 +46,13 @@ role read
 role delete -name none
 role delete
 token create -description t -policy-name p -role-name r -node-identity n:dc1 -expires-ttl 1h -local -meta
-token update -id {start} -merge-policies -policy-id global-management -merge-roles -service-identity a -format json
-token update -id {id} -description emptied
-token update -id {id} -upgrade-legacy
-token clone -id {id} -format json
-token read -id anonymous
-token read -id {unknown}
-token read -id zz
-token delete -id anonymous
+token update -accessor-id {start} -append-policy-id global-management -service-identity a -node-identity m:dc1
+token update -accessor-id {id} -description e -append-service-identity b -node-identity n:dc1 -format json
+token clone -accessor-id {id} -format json
+token read -accessor-id anonymous
+token read -accessor-id {unknown}
+token read -accessor-id zz
+token delete -accessor-id anonymous
 token update
 token clone
 token delete
@@ -79,11 +76,6 @@ binding-rule read -id zz
 binding-rule read
 binding-rule update
 binding-rule delete
-translate-rules 'key "a" {{ policy = "read" }} operator = "read"'
-translate-rules 'key "a" {{'
-translate-rules -token-secret {unknown}
-translate-rules -token-secret -token-accessor x
-translate-rules
 set-agent-token agent
 set-agent-token what
 set-agent-token a b c
@@ -93,14 +85,27 @@ set-agent-token a b c
 `id` is the ID of the most recently created object, and `start` is a prefix of it. `unknown` is the caller's secret,
 which is not a valid ID.
 """
+LEGACY_LINES = """
+policy create -name bad -rules x -from-token y
+policy create -name bad -from-token anonymous
+token update -id anonymous -upgrade-legacy
+translate-rules 'key "a" {{ policy = "read" }} operator = "read"'
+translate-rules 'key "a" {{'
+translate-rules -token-secret {unknown}
+translate-rules -token-secret -token-accessor x
+translate-rules
+""".strip().splitlines()
+"""The command lines for legacy tokens, which need Consul 1.10 or earlier."""
 REMOVAL_NOTE = re.compile(r"^Removed .*\n", re.MULTILINE)
 """Only pyconsul names what an update removed (docs/reference/differences.md)."""
 
 
-def _run_commands(run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str) -> Iterator[Outcome]:
+def _run_commands(
+    lines: list[str], run: Callable[[list[str], dict[str, str]], Outcome], server: Agent, config: str
+) -> Iterator[Outcome]:
     environ = {"CONSUL_HTTP_ADDR": f"{server.address}:{HTTP_PORT}", "CONSUL_HTTP_TOKEN": MANAGEMENT}
     last = ""
-    for line in LINES:
+    for line in lines:
         words = shlex.split(line.format(id=last, start=last[:8], unknown=MANAGEMENT, config=config))
         code, out, err = run(["acl", *words], environ)
         if "create" in words and (match := UUID.search(out)):
@@ -117,7 +122,7 @@ def _run_our_cli(words: list[str], environ: dict[str, str]) -> Outcome:
     )
 
 
-def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:
+def compare(lines: list[str], real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> None:
     """Run each command line both ways and compare the output. Both servers must start with the same objects."""
 
     def theirs(words: list[str], environ: dict[str, str]) -> Outcome:
@@ -125,6 +130,13 @@ def compare(real: tuple[str, ...], *, our_server: Agent, real_server: Agent) -> 
         return done.returncode, done.stdout, done.stderr
 
     config = shlex.quote(json.dumps(Issuer().config))
-    outcome_streams = _run_commands(_run_our_cli, real_server, config), _run_commands(theirs, our_server, config)
-    for line, actual, expected in zip(LINES, *outcome_streams, strict=True):
-        assert actual == expected, f"acl {line}"
+    outcome_streams = (
+        _run_commands(lines, _run_our_cli, real_server, config),
+        _run_commands(lines, theirs, our_server, config),
+    )
+    differences = [
+        f"acl {line}: {actual}, Consul {expected}"
+        for line, actual, expected in zip(lines, *outcome_streams, strict=True)
+        if actual != expected
+    ]
+    assert not differences, "\n".join(differences)

@@ -15,7 +15,7 @@ from tests.support.issuer import Issuer
 from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
 from tests.support.waiting import wait_for
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("presented_version")]
 
 
 WAIT_S = 90.0
@@ -75,19 +75,29 @@ def check_client(server: Agent, client: Agent) -> None:
     wait_for(lambda: request_status(client, secret, "GET", "agent/self") == 403, "the client after its TTL")
 
 
+def start_single_servers(start: Start, net: str, real: Program) -> tuple[Agent, Agent]:
+    """Start a pyconsul server and a Consul server, each in a cluster of its own."""
+    flags = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
+    return start(OURS, "our-server", f"{net}.1", *flags), start(real, "real-server", f"{net}.2", *flags)
+
+
 def test_consul_and_pyconsul_work_as_clients_of_each_other(start: Start, net: str, real: Program) -> None:
-    """A server of each make with a client agent of the other; then each server gets the other make's commands."""
-    single_server_flags = ("-server", "-bootstrap", QUICK_ELECTION, DEFAULT_DENY, *FLAGS)
-    our_server, real_server = (
-        start(OURS, "our-server", f"{net}.1", *single_server_flags),
-        start(real, "real-server", f"{net}.2", *single_server_flags),
-    )
+    """A server of each make with a client agent of the other; then the legacy commands, if this Consul has them."""
+    our_server, real_server = start_single_servers(start, net, real)
     for number, program, name, server in ((3, real, "real-client", our_server), (4, OURS, "our-client", real_server)):
         print(f"...  {name} at {server.name}", flush=True)
         ready(server)
         client = start(program, name, f"{net}.{number}", f"-retry-join={server.address}", DEFAULT_DENY, *FLAGS)
         check_client(server, client)
-    acl_commands.compare(real, our_server=our_server, real_server=real_server)
+    if manage(real_server, "GET", "agent/self")["Config"]["Version"].startswith(("1.8.", "1.10.")):
+        acl_commands.compare(acl_commands.LEGACY_LINES, real, our_server=our_server, real_server=real_server)
+
+
+@pytest.mark.long
+def test_acl_commands_match_consul_on_each_others_servers(start: Start, net: str, real_116: Program) -> None:
+    our_server, real_server = start_single_servers(start, net, real_116)
+    ready(our_server, real_server)
+    acl_commands.compare(acl_commands.LINES, real_116, our_server=our_server, real_server=real_server)
 
 
 def local_acl_rows(server: Agent) -> set[tuple[object, ...]]:

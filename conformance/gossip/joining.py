@@ -25,7 +25,6 @@ GIVE_UP = {
         [*SERVER, f"-retry-join-wan={UNREACHABLE_HOST}", "-retry-interval-wan=1s", "-retry-max-wan=1"], "max join WAN",
         2,
     ),
-    "join-wan of a client": ([f"-join-wan={UNREACHABLE_HOST}"], "", 0),
 }  # fmt: skip
 """Maps each case to its options, the expected output and the number of join attempts."""
 SHORT = '-hcl=advertise_reconnect_timeout = "1s"'
@@ -75,14 +74,12 @@ def give_up_end(pairs: list[tuple[str, Agent, Agent]]) -> None:
         _, text, attempts = GIVE_UP[step]
         assert code == 1, f"{step}: the exit code is 1"
         for agent in (ours, theirs):
-            matching_lines = [line for line in agent.log_lines() if text and text in line]
-            if text:
-                attempt_count = sum(") joining" in line for line in agent.log_lines())
-                assert attempt_count == attempts, f"{step}: {agent.name} tries {attempts} times"
-                assert any(f"agent: {text} retry exhausted, exiting" in line for line in matching_lines), (
-                    f"{step}: {agent.name} says that its attempts are used up",
-                    agent.log_lines()[-5:],
-                )
+            attempt_count = sum(") joining" in line for line in agent.log_lines())
+            assert attempt_count == attempts, f"{step}: {agent.name} tries {attempts} times"
+            assert any(f"agent: {text} retry exhausted, exiting" in line for line in agent.log_lines()), (
+                f"{step}: {agent.name} says that its attempts are used up",
+                agent.log_lines()[-5:],
+            )
 
 
 def patient(start: Start, real: Program, net: str) -> tuple[Agent, Agent]:

@@ -186,8 +186,8 @@ def come_back(
             f"{agent.name} re-joined by its snapshot",
         )
     # For this line, 1.8.7 checks only its configuration. Later versions check the pool.
-    banners = [line for line in restarted[1].log_lines() if " Encrypt: Gossip:" in line]
-    word = f"Gossip: {'true' if is_encrypted else 'false'},"
+    banners = [line for line in restarted[1].log_lines() if " Gossip Encryption: " in line]
+    word = f"Gossip Encryption: {'true' if is_encrypted else 'false'}"
     assert word in banners[-1], (f"the screen of {our_agent.name} says '{word}'", banners)
     return restarted
 

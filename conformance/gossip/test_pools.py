@@ -10,7 +10,7 @@ from conformance.gossip.wan import wan
 from tests.support.programs import program
 from tests.support.tiers import in_ci, in_full
 
-pytestmark = pytest.mark.process
+pytestmark = [pytest.mark.process, pytest.mark.usefixtures("presented_version")]
 
 
 @pytest.mark.parametrize(

@@ -2,7 +2,7 @@
 
 Two clusters run side by side, each with three servers and a Consul client. Every recorded scenario that needs no
 special configuration (`golden/http/scenarios`) is sent to both clients concurrently, and the responses must match.
-Where server versions differ, the recorded 1.10.11 response is also accepted. IDs, indexes and times are matched as in
+The response in the recording is also accepted. IDs, indexes and times are matched as in
 `conformance.http.compare`. Index order is left to conformance/http, because the agents here also write in the
 background.
 
@@ -25,12 +25,11 @@ from conformance.http import replay
 from conformance.http.agent import PORTS, Answer
 from conformance.http.compare import Comparison, Observed, observe, parse_json
 from conformance.http.stages import Processes
-from pyconsul_agent.version import CONSUL_VERSION
 from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT, LAN_PORT, SERVER_PORT
 
-SCENARIOS = replay.FOLDERS[CONSUL_VERSION] / "scenarios"
-TRANSCRIPTS = replay.FOLDERS[CONSUL_VERSION] / "transcripts"
+SCENARIOS = replay.FOLDER / "scenarios"
+TRANSCRIPTS = replay.FOLDER / "transcripts"
 CLIENT = "node-a"
 """The node name that the scenarios use."""
 SPECIAL = ("config", "agents", "flags", "files", "token", "ready", "skip_leader")
@@ -113,7 +112,12 @@ TAIL = {
         {"do": "GET /v1/internal/federation-state/dc9"},
         {"do": "GET /v1/discovery-chain/web"},
         {"do": "GET /v1/coordinate/node/node-a", "until": {"status": 200}, "match": {"0.Coord": "type"}},
-        {"do": "GET /v1/coordinate/nodes", "match": {"*.Coord": "type", "*.Node": "string"}},
+        {
+            "do": "GET /v1/coordinate/nodes",
+            "until": {"has": [CLIENT, "server1", "server2", "server3"]},  # each sends its first one at a random time
+            "timeout": 60,
+            "match": {"*.Coord": "type", "*.Node": "string"},
+        },
         {"do": "GET /v1/operator/keyring"},
         {"do": "GET /v1/operator/autopilot/health", "until": {"status": 200}, "match": {"Servers": "type"}},
         {"do": "DELETE /v1/operator/raft/peer?id=none"},
@@ -189,7 +193,7 @@ class Play(replay.Run):
 
 def names() -> list[str]:
     """List the scenarios that work on a client with default settings."""
-    return [*(name for name in replay.names(CONSUL_VERSION) if _uses_defaults(name)), "tail"]
+    return [*(name for name in replay.names() if _uses_defaults(name)), "tail"]
 
 
 def _uses_defaults(name: str) -> bool:

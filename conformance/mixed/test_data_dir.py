@@ -22,6 +22,7 @@ from tests.support.waiting import wait_for
 
 WAIT_S = 60.0
 WAL = {"raft_logstore": {"backend": "wal", "wal": {"segment_size_mb": 1}, "verification": {"enabled": True}}}
+READ_ONLY_POLICY = "builtin/global-read-only"
 LISTINGS = (
     "/v1/kv/?recurse",
     "/v1/session/list",
@@ -75,7 +76,7 @@ def listings(server: Agent) -> dict[str, Any]:
 
 
 def assert_includes(actual: Any, expected: Any, place: str = "") -> None:
-    """Compare the fields that have a value in `expected`. Another presented version may list further fields."""
+    """Compare the fields that have a value in `expected`. Another version may list further fields."""
     if isinstance(expected, dict):
         for name, value in expected.items():
             if value:
@@ -121,8 +122,8 @@ def consul(request: pytest.FixtureRequest) -> Program:
     [
         pytest.param("", {}, "1.10.11", marks=pytest.mark.process, id="default"),
         pytest.param("CONSUL_110", {}, "1.10.11", marks=pytest.mark.long, id="1.10.11"),
-        pytest.param("CONSUL_116", {}, "1.16.4", marks=pytest.mark.long, id="1.16.4"),
-        pytest.param("CONSUL_116", WAL, "1.16.4", marks=pytest.mark.long, id="1.16.4-wal"),
+        pytest.param("CONSUL_116", {}, "latest", marks=pytest.mark.long, id="1.16.4"),
+        pytest.param("CONSUL_116", WAL, "latest", marks=pytest.mark.long, id="1.16.4-wal"),
     ],
     indirect=["consul"],
 )
@@ -147,7 +148,10 @@ def test_single_server_moves_in_place_and_back(
     convert(server, "-dry-run")
     convert(server)
     ours = start(OURS, "s1", f"{net}.1", *flags, f"-present-version={version}")
-    assert_includes(listings(ours), after_upgrade_from_1_8(before) if is_1_8 else before)
+    moved = listings(ours)
+    if READ_ONLY_POLICY not in str(before):  # a leader adds this policy, which Consul 1.10 lacks
+        moved["/v1/acl/policies"] = [row for row in moved["/v1/acl/policies"] if row["Name"] != READ_ONLY_POLICY]
+    assert_includes(moved, after_upgrade_from_1_8(before) if is_1_8 else before)
     assert api(ours, "GET", "/v1/agent/connect/ca/leaf/web")["CertPEM"]
     assert api(ours, "PUT", "/v1/kv/later", b"x")
     ours.close()
@@ -196,7 +200,7 @@ def test_three_servers_move_one_at_a_time_under_writes(
             wait_for_writes()
             server.close()
             prepare(server)
-            servers[number] = start(program, server.name, server.ip, *flags, "-present-version=1.16.4")
+            servers[number] = start(program, server.name, server.ip, *flags)
             servers[number].wait_leader()
             wait_for(lambda: voters() == original_voters, "the same voters", timeout_s=WAIT_S)
 

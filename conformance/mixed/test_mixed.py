@@ -5,7 +5,6 @@ from __future__ import annotations
 import base64
 import itertools
 import json
-import subprocess
 import threading
 import time
 from collections.abc import Callable
@@ -15,7 +14,6 @@ from typing import Any
 import pytest
 
 from conformance import service_life
-from conformance.http.replay import LATER_VERSION
 from conformance.mixed import client as mixed_client
 from conformance.mixed.steps import (
     PATIENT,
@@ -33,10 +31,11 @@ from conformance.mixed.steps import (
     stays_calm,
     with_datacenter,
 )
-from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+from conformance.recordings import RECORDED_VERSION
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
 from tests.support.agents import Agent, Program, Start, cluster, leader_known, serf_health
 from tests.support.processes import OURS
-from tests.support.tiers import in_ci, in_full
+from tests.support.tiers import in_full
 from tests.support.waiting import holds_within, wait_for
 
 FAST_TIMING_FLAG = (
@@ -50,16 +49,15 @@ NEWER_FIELDS = ("Interval", "Timeout", "ExposedPort")
 KEY = base64.b64encode(bytes(range(32))).decode()
 
 
-@pytest.fixture(autouse=True)
-def presented_version(real: Program, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Beside a later Consul our agents present 1.16.4."""
-    version = subprocess.run([*real, "version"], capture_output=True, text=True, check=True).stdout
-    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, LATER_VERSION if int(version.split(".")[1]) > 10 else CONSUL_VERSION)
+pytestmark = pytest.mark.usefixtures("presented_version")
 
 
-@pytest.mark.parametrize("minutes", [in_ci(0), in_full(10)])
-def test_consul_client_gets_same_responses_as_from_consul_servers(real: Program, net: str, minutes: float) -> None:
-    mixed_client.busy(real, minutes, net)
+@pytest.mark.parametrize("minutes", [in_full(0, id="once"), in_full(10)])
+def test_consul_client_gets_same_responses_as_from_consul_servers(
+    real_116: Program, net: str, minutes: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(PRESENT_VERSION_VARIABLE, RECORDED_VERSION)  # some responses contain the servers' version
+    mixed_client.busy(real_116, minutes, net)
 
 
 @pytest.mark.gate

@@ -1,4 +1,4 @@
-"""A secured Consul 1.16.4 cluster moves to `latest` and back by docs/guides/from-consul.md, while it is in use."""
+"""A secured Consul 1.16.4 cluster moves to pyconsul and back by docs/guides/from-consul.md, while it is in use."""
 
 from __future__ import annotations
 
@@ -85,9 +85,6 @@ class Site:
             "bind_addr": address,
             "data_dir": str(self._folder / name),
         }
-        if program == OURS:
-            assert 'add `present_version = "latest"`' in GUIDE
-            config["present_version"] = "latest"
         path = self._folder / f"{name}.json"
         path.write_text(json.dumps(config))
         if program != OURS and self.servers:
@@ -178,7 +175,7 @@ def in_use(client: Agent, written_keys: list[str]) -> Iterator[None]:
     assert [failure for failure in failures if "leadership transfer in progress" not in failure] == []
 
 
-def test_secured_cluster_moves_to_latest_and_back(start: Start, real_116: Program, net: str, tmp_path: Path) -> None:
+def test_secured_cluster_moves_to_pyconsul_and_back(start: Start, real_116: Program, net: str, tmp_path: Path) -> None:
     site = Site(start, real_116, net, tmp_path)
     first, *_ = [site.add_server(real_116, "-bootstrap-expect=3") for _ in range(3)]
     wait_for(lambda: api(first, "PUT", "/v1/catalog/register", WEB), "Consul accepts writes", timeout_s=WAIT_S)

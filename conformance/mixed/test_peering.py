@@ -24,7 +24,6 @@ from tests.support.waiting import wait_for, wait_for_value
 pytestmark = pytest.mark.long
 KINDS = ("ours", "consul")
 OTHER = {"ours": "consul", "consul": "ours"}
-PRESENTING = {"ours": ['-hcl=present_version="1.16.4"'], "consul": []}
 
 
 @pytest.fixture
@@ -46,8 +45,8 @@ def hand_over(leader, follower):
 @pytest.mark.parametrize("kind", KINDS)
 def test_peerings_work_under_consul_and_pyconsul_leaders(kind, start, net, programs):
     """The mixed cluster accepts, and dials, a cluster of each kind. Its follower gets the requests and the dialers."""
-    leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
-    follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *PRESENTING[OTHER[kind]])
+    leader = founder(start, programs[kind], "first", f"{net}.1")
+    follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server")
     peer_servers = {
         implementation: founder(start, programs[implementation], implementation, f"{net}.{host}")
         for host, implementation in enumerate(KINDS, 11)
@@ -87,11 +86,11 @@ def test_peerings_work_under_consul_and_pyconsul_leaders(kind, start, net, progr
 @pytest.mark.parametrize(("kind", "sets_port"), [("ours", False), ("consul", True), ("consul", False)])
 def test_dialer_learns_server_addresses_in_mixed_cluster(kind, sets_port, start, net, programs):
     """Without `ports.grpc_tls` at our server, a leader of Consul names it only when the next server joins."""
-    leader = founder(start, programs[kind], "first", f"{net}.1", *PRESENTING[kind])
+    leader = founder(start, programs[kind], "first", f"{net}.1")
     dialer = founder(start, OURS, "dialer", f"{net}.11")
     export(leader, "db", "p")
     peer(leader, dialer, "p")
-    flags = *PRESENTING[OTHER[kind]], *(["-hcl=ports { grpc_tls=8503 }"] if sets_port else [])
+    flags = ["-hcl=ports { grpc_tls=8503 }"] if sets_port else []
     follower = member(start, programs[OTHER[kind]], "second", f"{net}.2", leader, "-server", *flags)
     wait_for_value(lambda: len(leader.get("/v1/operator/autopilot/state")["Voters"]), 2, "two voters")
     if kind == "consul" and not sets_port:

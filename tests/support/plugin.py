@@ -7,6 +7,7 @@ import gc
 import os
 import secrets
 import shutil
+import subprocess
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from unittest.mock import patch
@@ -18,6 +19,7 @@ pytest.register_assert_rewrite("conformance", "tests.support.agents")
 from pyconsul_agent import pytest_plugin  # noqa: E402
 from pyconsul_agent.embed import instance  # noqa: E402
 from pyconsul_agent.env.gc_pause import pause_gc  # noqa: E402
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE  # noqa: E402
 from tests.support import images, network, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
@@ -143,6 +145,14 @@ def without_coverage(monkeypatch: pytest.MonkeyPatch) -> None:
 def real() -> Program:
     """The command of a real Consul: $CONSUL, or else Debian 11's."""
     return (programs.real_consul(),)
+
+
+@pytest.fixture
+def presented_version(real: Program, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make agent processes report 1.10.11 if `real` is Consul 1.8 or 1.10, which cannot read virtual IPs."""
+    version = subprocess.run([*real, "version"], capture_output=True, text=True, check=True).stdout
+    if int(version.split(".")[1]) <= 10:
+        monkeypatch.setenv(PRESENT_VERSION_VARIABLE, "1.10.11")
 
 
 @pytest.fixture(scope="session")
