@@ -1,8 +1,10 @@
-"""Sends every request with every kind of token to a simulated agent, and compares it with Consul 1.10.11.
+"""Sends every request with every kind of token to a simulated agent, and compares it with Consul 1.16.4.
 
 `golden/acl/requests.json` defines the tokens of two servers (default policy `deny` and `allow`), their initial state
 and the calls. A call's `before` and `after` steps use the management token and keep the rows independent. `see` selects
-the parts of a JSON response to record. `golden/acl/answers.json` maps server -> request -> response -> tokens.
+the parts of a JSON response to record. `only` limits a call that cannot be undone to tokens that are denied.
+A `legacy` call cannot be recorded again, and keeps the responses of Consul 1.10.11.
+`golden/acl/answers.json` maps server -> request -> response -> tokens.
 `differences.json` lists the intentional differences in the same format (docs/reference/differences.md#access-control).
 """
 
@@ -11,24 +13,29 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-from collections.abc import Iterator
-from pathlib import Path
+from collections.abc import Container, Iterator
 from string import Template
 from typing import Any
 
 from conformance.dns.replies import packet
+from conformance.recordings import GOLDEN, RECORDED_VERSION
 from pyconsul_agent.sim.http_client import HTTPResponse
 from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import API, ROOT, ACLCluster
 
-FOLDER = Path(__file__).parents[1] / "golden" / "acl"
+FOLDER = GOLDEN / "acl"
+NODE = "node-a"
 UNKNOWN_SECRET = "00000000-9999-4999-8999-999999999999"
 GOSSIP_KEY = "cg8StVXbQJ0gPvMd9o7yrg=="
 EXPIRY_S = 61
 UUID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+ACCESSOR = re.compile(f"AccessorID '{UUID.pattern}'")
+DENIAL_DETAILS = re.compile(r"(?<=Permission denied): .*")
 RCODES = {0: "NOERROR", dns.SERVFAIL: "SERVFAIL", dns.NXDOMAIN: "NXDOMAIN"}
 
-Rows = dict[tuple[str, str], str]
+Json = dict[str, Any]
+Row = tuple[str, str]
+Rows = dict[Row, str]
 """Maps (request, token) to the response."""
 
 
@@ -53,7 +60,7 @@ def summary(see: str, answer: HTTPResponse, address: str) -> str:
     if "json" not in answer.headers.get("content-type", ""):
         return re.sub(r"(?<=index: )\d+", "N", UUID.sub("<id>", text))
     if values := {name for path in see.split() for name in values_at(json.loads(text), path.split("."))}:
-        return " ".join(sorted(values))
+        return ACCESSOR.sub("AccessorID '<id>'", " ".join(sorted(values)))
     return re.sub(r":\d{4,5}\b", ":PORT", text) if len(text) <= 40 else "..."
 
 
@@ -101,10 +108,6 @@ class Replay:
             links = {"Roles": [{"Name": name}]}
         if links:
             await self.manage("PUT /v1/acl/token", {"SecretID": secret, "Description": name, **links})
-        if "legacy" in spec:
-            await self.manage(
-                "PUT /v1/acl/create", {"ID": secret, "Name": name, "Type": "client", "Rules": spec["legacy"]}
-            )
 
     async def answer(self, call: dict[str, Any], secret: str) -> str:
         """Make one call and return its result in the format of `answers.json`."""
@@ -134,17 +137,35 @@ def _target(data: Any) -> str:
     return ".".join(map(str, data)) if isinstance(data, bytes) else str(data)
 
 
-async def replay(policy: str, wanted: Rows, site: ACLCluster) -> Rows:
-    """Replay the requests on a server with this default policy, and return the responses."""
-    plan = json.loads((FOLDER / "requests.json").read_text())
+def settings(plan: Json, policy: str) -> Json:
+    """Return the settings of the server with this default policy, as arguments of `ACLCluster.server`."""
+    return {
+        "encrypt": GOSSIP_KEY,
+        "log_level": "INFO",
+        "acl": {"default_policy": policy, "enable_key_list_policy": policy == "allow"},
+        "tokens": {"agent_recovery": plan["tokens"][policy]["agent-master"]["secret"]},
+    }
+
+
+def rows(plan: Json, policy: str) -> list[Row]:
+    """List every pair of a call and a token that may make it."""
+    return [
+        (call["title"], token)
+        for call in plan["calls"]
+        for token in plan["tokens"][policy]
+        if "only" not in call or token in call["only"].get(policy, "").split()
+    ]
+
+
+def legacy_titles(plan: Json) -> set[str]:
+    """Return the calls of the legacy ACL API."""
+    return {call["title"] for call in plan["calls"] if call.get("legacy")}
+
+
+async def ask_all(api: API, plan: Json, policy: str, wanted: Container[Row]) -> Rows:
+    """Create the tokens and the state on a new server, make the wanted calls, and return the responses."""
     tokens = plan["tokens"][policy]
-    run = Replay(
-        await site.server(
-            "node-a", encrypt=GOSSIP_KEY, connect={"enabled": True}, log_level="INFO",
-            acl={"default_policy": policy, "enable_key_list_policy": policy == "allow"},
-            tokens={"agent_recovery": tokens["agent-master"]["secret"]},
-        )
-    )  # fmt: skip
+    run = Replay(api)
     secrets = {name: spec.get("secret", f"{ROOT[:-3]}1{index:02}") for index, (name, spec) in enumerate(tokens.items())}
     for name, spec in tokens.items():
         await run.create(name, spec, secrets[name])
@@ -160,12 +181,39 @@ async def replay(policy: str, wanted: Rows, site: ACLCluster) -> Rows:
     }
 
 
-def expected(name: str, policy: str) -> Rows:
-    """Load one server's rows from a file of expected responses."""
-    requests = json.loads((FOLDER / name).read_text()).get(policy, {})
+async def replay(policy: str, wanted: Container[Row], site: ACLCluster) -> Rows:
+    """Replay the requests on a simulated server with this default policy, and return the responses.
+
+    The legacy calls were recorded from Consul 1.10.11, whose denials have no details, so those are cut off.
+    """
+    plan = json.loads((FOLDER / "requests.json").read_text())
+    api = await site.server(NODE, present_version=RECORDED_VERSION, **settings(plan, policy))
+    legacy = legacy_titles(plan)
+    return {
+        row: DENIAL_DETAILS.sub("", answer) if row[0] in legacy else answer
+        for row, answer in (await ask_all(api, plan, policy, wanted)).items()
+    }
+
+
+def flatten(requests: Json) -> Rows:
+    """Convert one server's part of a file of responses to rows."""
     return {
         (request, token): answer
         for request, answers in requests.items()
         for answer, tokens in answers.items()
         for token in tokens.split()
     }
+
+
+def group(answers: Rows) -> Json:
+    """Convert rows to one server's part of a file of responses."""
+    requests: Json = {}
+    for (request, token), answer in answers.items():
+        tokens = requests.setdefault(request, {})
+        tokens[answer] = f"{tokens.get(answer, '')} {token}".lstrip()
+    return requests
+
+
+def expected(name: str, policy: str) -> Rows:
+    """Load one server's rows from a file of expected responses."""
+    return flatten(json.loads((FOLDER / name).read_text()).get(policy, {}))

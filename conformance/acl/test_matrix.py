@@ -1,4 +1,4 @@
-"""Every request as every kind of token is answered as the recorded 1.10.11 did."""
+"""Every request as every kind of token is answered as the recorded 1.16.4 did."""
 
 import functools
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +36,16 @@ WITHOUT_TOKEN = frozenset({"acl-deny-catalog", "denied-intention-list", "denied-
 
 See docs/reference/differences.md.
 """
+INTENDED = (
+    ("agent-*", "stdout", r"^ +(Build Date|Reporting Enabled): .*\n", ""),
+    ("agent-*", "stdout", r"gRPC-TLS: 8503", "gRPC-TLS: -1"),
+    ("watch-service-passing", "stdout", r'^ +"grpc_tls_port": "8503",\n', ""),
+    ("acl-token-*", "stderr", r"^.*Use the -accessor-id parameter .*\n", ""),
+    ("acl-auth-method-badtype", "stderr", r"aws-iam ", ""),
+    ("acl-binding-rule-update", "stderr", r"\A",
+     "Removed the bind type role, because -bind-type defaults to service.\n"),
+)  # fmt: skip
+"""Parts of runs that intentionally differ (docs/reference/versions.md#tested): names, stream, pattern, replacement."""
 NO_AGENT = re.compile(r'(?:Get|Put) "http://[^"]+": dial tcp \S+ connect: connection refused\n\Z')
 """The error after which pyconsul says how to start or reach an agent."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}
@@ -47,6 +58,7 @@ RAFT_COUNTER = re.compile(
     r'(Last (?:Contact|Term|Index): +|"(?:LastContact|LastTerm|LastIndex)": )("?[\w.µ]+"?)|"StableSince": "[^"]*"'
 )
 COMPACT_INDEX = re.compile(r'("(?:Create|Modify)Index":)\d+')
+COMMIT_INDEX = re.compile(r"((?:true|false) +3 +)\d+ +(?:-|\d+ commits?)$", re.MULTILINE)
 VOTERS = re.compile(r'(Voters"?:[\s\["]+[0-9a-f-]{36})((?:[\s",]+[0-9a-f-]{36}(?=[",]*\n))+)')
 SESSION_LINE = re.compile(r"^Session {10}.*$", re.MULTILINE)
 
@@ -68,11 +80,20 @@ def with_advice(stderr: str) -> str:
     return f"{stderr}{NO_AGENT_ADVICE}\n" if NO_AGENT.search(stderr) else stderr
 
 
+def as_intended(run: Mapping[str, Any], stream: str) -> str:
+    """Return a recorded stream with the changes that `INTENDED` lists for its run."""
+    text: str = run[stream]
+    for names, changed_stream, pattern, replacement in INTENDED:
+        if changed_stream == stream and any(fnmatchcase(run["name"], name) for name in names.split()):
+            text = re.sub(pattern, replacement, text, flags=re.MULTILINE)
+    return text
+
+
 def find_problems(run: Mapping[str, Any], ours: Result, hostname: str) -> list[str]:
     """Describe how a run differs from its recording. The result is empty if they match."""
     if run["name"] in WITHOUT_TOKEN:
         run = {**run, "stderr": f"{ANONYMOUS_ADVICE}\n{run['stderr']}"}
-    run = {**run, "stderr": with_advice(run["stderr"])}
+    run = {**run, "stdout": as_intended(run, "stdout"), "stderr": with_advice(as_intended(run, "stderr"))}
     return find_differences(run, ours, hostname)
 
 
@@ -108,12 +129,17 @@ def _compare_output(run: Mapping[str, Any], stream: str, actual: str) -> list[st
         head = recorded.split(USAGE)[0]
         is_same = actual.startswith(head) and len(actual) > len(head)
     elif run["argv"][1] in UNORDERED_COMMANDS:
-        is_same = sorted(actual.splitlines()) == sorted(recorded.splitlines())
+        is_same = _sorted_lines(actual) == _sorted_lines(recorded)
     else:
         is_same = actual == recorded
     return (
         [] if is_same else [f"{stream} is {actual[:SHOWN_CHARACTERS]!r}", f"  recorded {recorded[:SHOWN_CHARACTERS]!r}"]
     )
+
+
+def _sorted_lines(text: str) -> list[str]:
+    """Sort lines. The parenthesis that closes a list of errors gets its own line, since any error may come last."""
+    return sorted(re.sub(r"\)\n\Z", "\n)", text).splitlines())
 
 
 def _without_status(text: str) -> str:
@@ -127,6 +153,8 @@ def _mask_counters(argv: list[str], text: str) -> str:
         return "".join(COUNTER.sub(r"\1#", g) if g.startswith(COUNTER_GROUPS) else g for g in groups)
     if argv[1:3] == ["snapshot", "inspect"]:
         return _inspection(text)
+    if argv[1:4] == ["operator", "raft", "list-peers"]:
+        return COMMIT_INDEX.sub(r"\1#", text)
     if argv[1] == "watch":
         return COMPACT_INDEX.sub(r"\1#", text)
     if argv[1:4] == ["operator", "autopilot", "state"]:
@@ -209,12 +237,20 @@ def _compare_files(run: Mapping[str, Any], folder: Path) -> list[str]:
         first, recorded_first = path.read_text().split("\n")[0], expected["text"].split("\n")[0]
         if "-----" in recorded_first and first != recorded_first:
             mismatches.append(f"file {name} begins with {first!r}, recorded {recorded_first!r}")
-    output = next((a.partition("=")[2] for a in run["argv"] if a.startswith("-output=")), "")
-    if "archive" in run:
-        mismatches += _compare_listing(f"{output}.tar.gz", _list_archive(folder / f"{output}.tar.gz"), run["archive"])
-    if "tree" in run:
-        mismatches += _compare_listing(output, sorted(p.name for p in (folder / output).rglob("*")), run["tree"])
+    for field_name, actual in listings(run, folder).items():
+        mismatches += _compare_listing(f"the {field_name}", actual, run[field_name])
     return mismatches
+
+
+def listings(run: Mapping[str, Any], folder: Path) -> dict[str, list[str]]:
+    """List what a run wrote to its `-output`, for those of the fields `archive` and `tree` that it has."""
+    output = next((a.partition("=")[2] for a in run["argv"] if a.startswith("-output=")), "")
+    found = {}
+    if "archive" in run:
+        found["archive"] = _list_archive(folder / f"{output}.tar.gz")
+    if "tree" in run:
+        found["tree"] = sorted(path.name for path in (folder / output).rglob("*"))
+    return found
 
 
 def _list_archive(path: Path) -> list[str]:

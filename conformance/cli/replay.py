@@ -1,4 +1,4 @@
-"""Replays a recorded Consul 1.10.11 command (golden/cli/README.md) against agents that are set up the same way."""
+"""Replays a recorded Consul 1.16.4 command (golden/cli/README.md) against agents that are set up the same way."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from typing import IO, Any
 from conformance.cli.acl_setup import ACL
 from conformance.cli.compare import KILLED_EXIT_CODE, Result, find_problems
 from conformance.cli.setups import TOKEN, Cluster, NoAgents, Setup, environment
-from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "cli"
 NO_RUNS = {"flags.json"}
@@ -94,6 +93,7 @@ LAST = {
 }  # fmt: skip
 """Runs that stop agents, and the runs that were recorded after them."""
 ON_PURPOSE = {
+    "acl-set-agent-token-master": "we take the token names of 1.10",
     "agent-old-dc-flag": "we take the flags of 0.5",
     "agent-old-atlas-flag": "we take the flags of 0.5",
     "validate-old.json": "we take the keys of 0.5",
@@ -135,8 +135,6 @@ def execute(run: Mapping[str, Any], setup: Setup) -> Result:
     words = [word.replace("{{TOKEN}}", TOKEN) for word in run["argv"][1:]]
     if words[:1] == ["exec"] and "finished with" in run["stdout"]:
         words = [EXEC_WAIT.get(word, word) for word in words]
-    if run["name"] == "agent-join-unreachable":  # any other presented version retries the join
-        variables = {**variables, PRESENT_VERSION_VARIABLE: CONSUL_VERSION}
     # Use files instead of pipes, so that processes left behind by the command cannot block us.
     with tempfile.TemporaryFile() as stdin, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as err:
         stdin.write(run.get("stdin", "").encode())

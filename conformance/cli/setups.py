@@ -18,6 +18,8 @@ from typing import Any
 from urllib.parse import quote
 
 from conformance.http.agent import Exchange, send
+from conformance.recordings import RECORDED_VERSION
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
 from tests.support.processes import HTTP_PORT, OURS, ROOT, AgentProcess
 from tests.support.waiting import wait_for
 
@@ -237,9 +239,10 @@ class Cluster(Setup):
     def start(self) -> None:
         """Start all agents and wait until they have joined."""
         # Only server1 has -bootstrap-expect, so it starts the first election and becomes the leader.
-        self.launch("server1", 1, server=True, bootstrap_expect=3)
+        server = {"server": True, "connect": {"enabled": False}}
+        self.launch("server1", 1, **server, bootstrap_expect=3)
         for number in (2, 3):
-            self.launch(f"server{number}", number, server=True, retry_join=["127.0.0.1"], retry_interval="1s")
+            self.launch(f"server{number}", number, **server, retry_join=["127.0.0.1"], retry_interval="1s")
         self.launch("client1", 4, retry_join=["127.0.0.1"], node_meta={"zone": "z1"}, retry_interval="1s")
         self.until("four healthy nodes", lambda: self.healthy(4))
         self.until("three WAN members", lambda: len(self.ask("GET", "/v1/agent/members?wan=1") or ()) == 3)
@@ -393,4 +396,4 @@ class Cluster(Setup):
 def environment() -> dict[str, str]:
     """Return the environment variables that all runs share."""
     inherited = {name: os.environ[name] for name in ("PATH", "HOME", "LANG", "TMPDIR") if name in os.environ}
-    return {**inherited, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1"}
+    return {**inherited, "PYTHONPATH": str(ROOT), "CHECKPOINT_DISABLE": "1", PRESENT_VERSION_VARIABLE: RECORDED_VERSION}

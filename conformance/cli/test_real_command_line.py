@@ -16,6 +16,7 @@ from pathlib import Path
 
 import pytest
 
+from pyconsul_agent.version import CONSUL_VERSION
 from tests.support.agents import Agent, Start, leader_known
 from tests.support.processes import HTTP_PORT, OURS, ROOT
 from tests.support.waiting import PATIENCE_S, wait_for, wait_for_value
@@ -113,7 +114,7 @@ def count_synced_nodes(agent: Agent) -> int:
 
 def membership(line: Line) -> None:
     """members, info, join, force-leave, reload, version of the agent."""
-    line.expect_output(["members"], "ours1", "127.0.1.3:8301", "alive", "server", "client", "1.10.11", "dc1")
+    line.expect_output(["members"], "ours1", "127.0.1.3:8301", "alive", "server", "client", CONSUL_VERSION, "dc1")
     line.expect_output(["members", "-detailed"], "role=consul", "port=8300")
     line.expect_output(["members", "-wan"], "ours1.dc1")
     line.expect_output(["members", "-status=failed"], code=2)

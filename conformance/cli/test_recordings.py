@@ -1,4 +1,4 @@
-"""Our command line says what Consul 1.10.11 said.
+"""Our command line says what Consul 1.16.4 said.
 
 The runs of a set-up share its agents, and some build on earlier ones.
 """
@@ -8,7 +8,8 @@ import signal
 import pytest
 
 from conformance.cli.replay import GOLDEN, ON_PURPOSE, SETUPS, load, replay_run
-from pyconsul_agent.version import CONSUL_VERSION, PRESENT_VERSION_VARIABLE
+from conformance.recordings import RECORDED_VERSION
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
 
 pytestmark = [pytest.mark.process, pytest.mark.gate]
 
@@ -25,7 +26,7 @@ def setup(request):
     # A shell starts what runs in the background deaf to interrupts, and so would be the commands that are ended by one.
     signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv(PRESENT_VERSION_VARIABLE, CONSUL_VERSION)
+        patch.setenv(PRESENT_VERSION_VARIABLE, RECORDED_VERSION)
         instance = SETUPS[request.param]()
         try:
             instance.start()

@@ -3,6 +3,7 @@
 import json
 from pathlib import Path
 
+from conformance.recordings import RECORDED_VERSION
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.structs import methods
@@ -83,7 +84,7 @@ class Catalog:
                 "Node": "golden",
                 "Address": OWN_ADDRESS,
                 "TaggedAddresses": dict.fromkeys(("lan", "lan_ipv4", "wan", "wan_ipv4"), OWN_ADDRESS),
-                "NodeMeta": {"consul-network-segment": ""},
+                "NodeMeta": {"consul-network-segment": "", "consul-version": RECORDED_VERSION},
                 "Service": {"Service": "consul", "Port": 8300},
                 "Check": {"CheckID": "serfHealth", "Status": "passing"},
             }

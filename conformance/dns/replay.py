@@ -40,7 +40,6 @@ from tests.support.processes import AgentProcess
 from tests.support.waiting import TimedOut, wait_for
 
 CASES = Path(__file__).parents[1] / "golden/dns/cases"
-LATER_CASES, LATER_VERSION = Path(__file__).parents[1] / "golden/1.16/dns/cases", "1.16.4"
 HOST = "127.0.0.1"
 PORT_NAMES = ("dns", "http", "serf_lan", "serf_wan", "server")
 FIRST_PORT = 26_000

@@ -28,7 +28,7 @@ SECTIONS = ("answer", "authority", "additional")
 SERIAL_SLACK_S = 5
 OPT_BYTES, SUBNET_OPTION_BYTES = 11, 8
 INTENDED_FILE = Path(__file__).parents[1] / "golden/dns/intended.json"
-"""Overrides for `expect`, by case and step, where Consul 1.10.11's reply is wrong."""
+"""Overrides for `expect`, by case and step, where pyconsul intentionally differs from Consul."""
 
 Json = dict[str, Any]
 

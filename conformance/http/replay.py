@@ -7,18 +7,15 @@ import http.client
 import json
 import shlex
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 from conformance.http.agent import Answer, Exchange, NotReady, fill
 from conformance.http.compare import Comparison, Observed, observe, parse_json
 from conformance.http.stages import Pending, Processes, SimulatedRequest, Simulation
-from pyconsul_agent.version import CONSUL_VERSION
+from conformance.recordings import GOLDEN
 from tests.support import processes
 
-GOLDEN = Path(__file__).parents[1] / "golden"
-LATER_VERSION = "1.16.4"
-FOLDERS = {CONSUL_VERSION: GOLDEN / "http", LATER_VERSION: GOLDEN / "1.16" / "http"}
+FOLDER = GOLDEN / "http"
 PORT_BASE = 24000
 RECORDED_PORTS = 18000
 """The start of the port range that appears in the transcripts."""
@@ -177,45 +174,32 @@ class Run:
 
 
 OURS: dict[str, tuple[str, ...]] = {
-    "acl/anti-entropy": ("step 24 (PUT /v1/agent/service/deregister/db) body",),
-    "acl/captured-token": ("step 29 ", "step 30 ", "step 32 ", "indexes: recorded 23 and 26,"),
-    "acl/default-allow": ("indexes: recorded 11 and 12,",),
-    "acl/deny-reads": ("node/n1) @X-Consul-Index", "node-services/n1) @X-Consul-Index", "indexes: recorded 16 and 17,"),
-    "acl/deny-writes": ("deregister/local) body", "check/pass/lc) body", "maintenance/local?enable=true) body"),
-    "acl/identities": ("indexes: recorded 20 and 20,",),
-    "acl/limited-token": ("step 21 (GET /v1/catalog/node-services/n2) Services",),
-    "acl/down-policy": ("step 10 ", "step 13 ", "step 15 ", "step 18 "),
-    "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
-    "acl/tokens": ("indexes: recorded 20 and 20,",),
-    "config/discovery-chain": ("step 26 (PUT /v1/config) status",),
-    "http/index": ("(GET /ui",),
-    "kv/sizes": ("step 5 ", "step 6 "),
-    "http/ui": ("(GET /ui",),
-    "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 12 and 12,"),
-    "snapshot/basic": ("indexes: recorded 8 and 8,",),
-    "txn/kv-errors": ("step 31 ", "step 32 "),
-}
-"""Maps each scenario to words that identify the steps where pyconsul intentionally responds differently.
-
-The web UI has its own headers, and reports when it is disabled. A transaction accepts a value of the maximum size for a
-key. A failed token lookup is not cached as an unknown token, as in 1.16. A rule with two access levels is rejected, as
-is a subset filter that cannot be parsed. Hidden rows are treated as absent, including in indexes and denials, and an
-unnamed query requires a permission (docs/internals/acl.md). A changed response always has a higher index and wakes its
-watchers, even where Consul's stay blocked. So a restore raises the index of a list (docs/internals/rpc.md#indexes).
-"""
-OURS_LATER: dict[str, tuple[str, ...]] = {
     "acl/captured-token": ("step 23 ", "step 29 ", "step 30 ", "step 32 ", "indexes: recorded 30 and 33,"),
     "acl/default-allow": ("indexes: recorded 21 and 22,",),
     "acl/deny-reads": ("node/n1) @X-Consul-Index", "node-services/n1) @X-Consul-Index", "indexes: recorded 23 and 24,"),
     "acl/deny-writes": ("check/pass/lc) body",),
     "acl/identities": ("indexes: recorded 32 and 32,",),
+    "acl/legacy": ("step 5 (GET /v1/acl/list) 0.Name", "step 12 (PUT /v1/acl/create) body",
+                   "step 13 (GET /v1/acl/list) body", "rules/translate) body", "rules/translate/) body",
+                   "777777777777) body", "777777777777) @X-Consul-"),
     "acl/precedence": ("step 22 ", "step 23 ", "step 24 ", "step 50 "),
     "acl/tokens": ("indexes: recorded 33 and 33,",),
+    "coordinate/basic": ("step 1 ", "step 14 "),
+    "http/index": ("step 13 (GET /ui) body", "step 14 (GET /ui/) body"),
     "kv/blocking-prefix": ("step 15 (r) duration", "indexes: recorded 22 and 22,"),
     "kv/sizes": ("step 5 ", "step 6 "),
     "snapshot/basic": ("indexes: recorded 16 and 16,",),
-}
-"""The intentionally different steps for later versions, in the format of OURS. See docs/reference/versions.md."""
+}  # fmt: skip
+"""Maps each scenario to words that identify the steps where pyconsul intentionally responds differently.
+
+A disabled web interface says so. The 404 of a missing coordinate has an index, as in later releases.
+A transaction accepts a value of the maximum size for a key. A rule with two access levels is rejected. Hidden rows are
+treated as absent, including in indexes and denials, and an unnamed query requires a permission (docs/internals/acl.md).
+A changed response always has a higher index and wakes its watchers, even where Consul's stay blocked. So a restore
+raises the index of a list (docs/internals/rpc.md#indexes). docs/reference/versions.md lists the scenarios.
+
+`acl/legacy` was recorded from Consul 1.10.11, the last release with that API, and its errors are now worded as in 1.16.
+"""
 
 
 def satisfied(until: dict[str, Any] | None, answer: Answer) -> bool:
@@ -231,21 +215,17 @@ def satisfied(until: dict[str, Any] | None, answer: Answer) -> bool:
     )
 
 
-def names(version: str) -> list[str]:
-    """List the scenarios that were recorded for a version."""
-    return sorted(f"{path.parent.name}/{path.stem}" for path in FOLDERS[version].glob("scenarios/*/*.json"))
+def names() -> list[str]:
+    """List the recorded scenarios."""
+    return sorted(f"{path.parent.name}/{path.stem}" for path in FOLDER.glob("scenarios/*/*.json"))
 
 
-def differences(version: str, name: str, stage: Processes | Simulation) -> list[str]:
+def differences(name: str, stage: Processes | Simulation) -> list[str]:
     """Run one scenario and return its differences from the transcript, except for the intentional ones."""
-    scenario = json.loads((FOLDERS[version] / "scenarios" / f"{name}.json").read_text())
-    transcript = parse_json((FOLDERS[version] / "transcripts" / f"{name}.json").read_text())
+    scenario = json.loads((FOLDER / "scenarios" / f"{name}.json").read_text())
+    transcript = parse_json((FOLDER / "transcripts" / f"{name}.json").read_text())
     with Run(scenario, shlex.join(processes.OURS), PORT_BASE, stage) as run:
         observations = list(run.steps())
     problems = Comparison(scenario, transcript, run.watermark).problems(observations)
-    excused_texts = OURS.get(name, ())
-    if version == LATER_VERSION:
-        excused_texts = (" key order", " body formatting", *OURS_LATER.get(name, ()))
-    else:  # Consul 1.10 lacks this header, and pyconsul always sends it
-        excused_texts = (*excused_texts, " header X-Consul-Results-Filtered-By-Acls")
+    excused_texts = (" key order", " body formatting", *OURS.get(name, ()))
     return [problem for problem in problems if not any(words in problem.partition("\n")[0] for words in excused_texts)]

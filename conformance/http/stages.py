@@ -31,6 +31,7 @@ from conformance.http.agent import (
     readiness_probes,
     send,
 )
+from conformance.recordings import RECORDED_VERSION
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env, open_stream
 from pyconsul_agent.errors import NetError
@@ -92,11 +93,11 @@ class Processes:
 
 
 class Simulation:
-    """Agents that present `version` on one simulated machine. Time passes only while the scenario waits."""
+    """Agents that report the recorded version, on one machine. Time passes only while the scenario waits."""
 
-    def __init__(self, version: str, environ: Mapping[str, str] | None = None) -> None:
+    def __init__(self, environ: Mapping[str, str] | None = None) -> None:
         self.root = Path("/scenario")
-        self.version, self.environ = version, dict(environ or {})
+        self.environ = dict(environ or {})
         self.world = World(1)
         self.cluster = Cluster(self.world)
         self.host = self.world.network.add_host("10.0.0.1", name="machine")
@@ -200,7 +201,7 @@ class SimulatedAgent:
         self.endpoint = "127.0.0.1", self.ports["http"]
         self._stage = stage
         self._config = configuration(name, agent_index, spec, self.directory, port_base)
-        self._node = _Node(stage.cluster, name, "127.0.0.1", {"present_version": stage.version}, stage.host)
+        self._node = _Node(stage.cluster, name, "127.0.0.1", {"present_version": RECORDED_VERSION}, stage.host)
         self._node.environ |= stage.environ
         self._node.config_file = str(self.directory / "config.json")
         self._files = SimFiles(stage.host.disk)

@@ -1,1 +1,1 @@
-"""Records HTTP, DNS and CLI scenarios from a Consul binary. `scripts/record` is its command."""
+"""Records HTTP, DNS, CLI and ACL scenarios from a Consul binary. `scripts/record` is its command."""

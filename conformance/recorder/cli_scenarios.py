@@ -1,15 +1,15 @@
-"""Records the runs of one command. conformance/golden/cli/README.md describes their format."""
+"""Records the runs of commands. conformance/golden/cli/README.md describes their format."""
 
 from __future__ import annotations
 
 import json
 import re
 import socket
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from conformance.cli.compare import MORE_LOG_LINES, USAGE, Result, find_differences, without_hostname
+from conformance.cli.compare import MORE_LOG_LINES, USAGE, Result, find_differences, listings, without_hostname
 from conformance.cli.replay import NO_RUNS, SETUPS, execute, load
 from conformance.cli.setups import NotReady
 from conformance.recorder.recording import CLOUD_LOOKUP, CLOUD_LOOKUP_REASON, CannotRecord, Recording, read_json
@@ -25,61 +25,90 @@ def names(directory: Path) -> list[str]:
     return sorted(path.stem for path in directory.glob("*.json"))
 
 
-def record(directory: Path, name: str, consul: str) -> Recording:
-    """Run a file's command lines with Consul, and replace each result that differs. Raises CannotRecord."""
-    path = directory / f"{name}.json"
-    if path.name in NO_RUNS:
-        raise CannotRecord("it is a table of the flags in Consul's help texts, not a list of runs; edit it by hand")
-    stored_runs = read_json(path)
-    by_name = {run["name"]: run for run in stored_runs}
-    if len(by_name) != len(stored_runs):
-        raise CannotRecord(f"two runs in {path} have the same name; rename one")
-    if unknown := {_setup_name(run) for run in stored_runs} - SETUPS.keys():
-        raise CannotRecord(f"unknown setup {', '.join(sorted(unknown))}; the setups are {', '.join(SETUPS)}")
+def record_all(directory: Path, names: Sequence[str], consul: str) -> dict[str, Recording | CannotRecord]:
+    """Run the command lines of these files with Consul, and replace each result that differs.
 
-    all_problems = []
-    skipped = [f"run {run['name']}: {CLOUD_LOOKUP_REASON}" for run in stored_runs if _queries_cloud(run)]
-    hostname = socket.gethostname()
-    for run, result in _execute_runs(directory, name, consul):
+    The files share their agents, so each setup is started only once.
+    """
+    outcomes: dict[str, Recording | CannotRecord] = {}
+    files = {}
+    for name in names:
+        try:
+            files[name] = _RunFile(directory / f"{name}.json")
+        except CannotRecord as error:
+            outcomes[name] = error
+    all_runs = [{**NO_RESULT, **run} for run in load(directory) if not _queries_cloud(run)] if files else []
+    for setup_name in SETUPS:
+        runs = _select_runs([run for run in all_runs if _setup_name(run) == setup_name], files.keys())
+        try:
+            for run, result in _execute_runs(setup_name, runs, consul):
+                if run["file"] in files:
+                    files[run["file"]].update(run, result)
+        except NotReady as error:
+            for name in files.keys() & {run["file"] for run in runs}:
+                files[name].errors.append(f"the setup {setup_name} failed: {error}")
+    return outcomes | {name: file.outcome() for name, file in files.items()}
+
+
+class _RunFile:
+    """The runs of one file, while they are being recorded. Raises CannotRecord for an invalid file."""
+
+    def __init__(self, path: Path) -> None:
+        if path.name in NO_RUNS:
+            raise CannotRecord("it is a table of the flags in Consul's help texts, not a list of runs; edit it by hand")
+        stored_runs = read_json(path)
+        self._path = path
+        self._runs = {run["name"]: run for run in stored_runs}
+        if len(self._runs) != len(stored_runs):
+            raise CannotRecord(f"two runs in {path} have the same name; rename one")
+        if unknown := {_setup_name(run) for run in stored_runs} - SETUPS.keys():
+            raise CannotRecord(f"unknown setup {', '.join(sorted(unknown))}; the setups are {', '.join(SETUPS)}")
+        self._differences: list[str] = []
+        self.errors: list[str] = []
+
+    def update(self, run: Mapping[str, Any], result: Result) -> None:
+        """Replace a run's stored result if this one differs."""
+        hostname = socket.gethostname()
         if not (problems := find_differences(run, result, hostname)):
-            continue
+            return
         new_fields = {
             "exit": result.code,
             "stdout": _shorten_output(without_hostname(result.out, hostname), run["stdout"]),
             "stderr": _shorten_output(without_hostname(result.err, hostname), run["stderr"]),
+            **listings(run, result.folder),
         }
-        # The lists of written files (`files`, `tree` and `archive`) are compared, but maintained by hand.
+        # The list of written files (`files`) is compared, but maintained by hand.
         if remaining := find_differences({**run, **new_fields}, result, hostname):
-            raise CannotRecord(f"run {run['name']} must be edited by hand: {'; '.join(remaining)}")
-        by_name[run["name"]].update(new_fields)
-        all_problems += [f"run {run['name']}: {problem}" for problem in problems]
-    return Recording(path, json.dumps(stored_runs, indent=1, ensure_ascii=False), all_problems, skipped)
+            self.errors.append(f"run {run['name']} must be edited by hand: {'; '.join(remaining)}")
+        self._runs[run["name"]].update(new_fields)
+        self._differences += [f"run {run['name']}: {problem}" for problem in problems]
+
+    def outcome(self) -> Recording | CannotRecord:
+        """Return the new recording, or the reason why there is none."""
+        if self.errors:
+            return CannotRecord("\n".join(self.errors))
+        runs = list(self._runs.values())
+        skipped = [f"run {run['name']}: {CLOUD_LOOKUP_REASON}" for run in runs if _queries_cloud(run)]
+        return Recording(self._path, json.dumps(runs, indent=1, ensure_ascii=False), self._differences, skipped)
 
 
-def _execute_runs(directory: Path, name: str, consul: str) -> Iterator[tuple[Mapping[str, Any], Result]]:
-    """Yield each run of a file with its result, while the files that it wrote still exist."""
-    all_runs = [{**NO_RESULT, **run} for run in load(directory) if not _queries_cloud(run)]
-    for setup_name, setup_class in SETUPS.items():
-        runs = _select_runs([run for run in all_runs if _setup_name(run) == setup_name], name)
-        if not runs:
-            continue
-        setup = setup_class([consul])
-        try:
-            setup.start()
-            for run in runs:
-                prepared_run = setup.before(run)
-                result = execute(prepared_run, setup)
-                if run["file"] == name:
-                    yield prepared_run, result
-        except NotReady as error:
-            raise CannotRecord(f"the setup {setup_name} failed: {error}") from error
-        finally:
-            setup.stop()
+def _execute_runs(setup_name: str, runs: list[Json], consul: str) -> Iterator[tuple[Mapping[str, Any], Result]]:
+    """Yield each run with its result, while the files that it wrote still exist. Raises NotReady."""
+    if not runs:
+        return
+    setup = SETUPS[setup_name]([consul])
+    try:
+        setup.start()
+        for run in runs:
+            prepared_run = setup.before(run)
+            yield prepared_run, execute(prepared_run, setup)
+    finally:
+        setup.stop()
 
 
-def _select_runs(runs: list[Json], name: str) -> list[Json]:
-    """Select a file's runs from those of one setup, together with the earlier runs that shape the agents' state."""
-    file_runs = [run for run in runs if run["file"] == name]
+def _select_runs(runs: list[Json], names: Collection[str]) -> list[Json]:
+    """Select the files' runs from those of one setup, together with the earlier runs that shape the agents' state."""
+    file_runs = [run for run in runs if run["file"] in names]
     if not file_runs or _setup_name(file_runs[0]) == "none":
         return file_runs
     return runs[: runs.index(file_runs[-1]) + 1]

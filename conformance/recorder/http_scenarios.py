@@ -10,9 +10,11 @@ from typing import Any
 from conformance.http.agent import NotReady
 from conformance.http.compare import Comparison, Observed
 from conformance.http.replay import PORT_BASE, Run
-from conformance.recorder.recording import CannotRecord, Recording, format_json, read_json, read_scenario
+from conformance.recorder.recording import LEGACY_REASON, CannotRecord, Recording, format_json, read_json, read_scenario
 
 Json = dict[str, Any]
+LEGACY_SCENARIO = "acl/legacy"
+"""Its transcript comes from Consul 1.10.11."""
 WIDTH = 110
 """The width of the stored files. Keeping it keeps the diff of a new recording small."""
 
@@ -25,6 +27,8 @@ def names(directory: Path) -> list[str]:
 def record(directory: Path, name: str, consul: str) -> Recording:
     """Run a scenario against Consul, and return its transcript. Raises CannotRecord."""
     scenario = read_scenario(directory / "scenarios" / f"{name}.json")
+    if name == LEGACY_SCENARIO:
+        return Recording(directory / "transcripts" / f"{name}.json", "", [], [f"all steps: {LEGACY_REASON}"])
     try:
         with Run(scenario, shlex.quote(consul), PORT_BASE) as run:
             observations = list(run.steps())

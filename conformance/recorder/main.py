@@ -12,17 +12,15 @@ import subprocess
 import sys
 import textwrap
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from conformance.http.replay import GOLDEN, LATER_VERSION
-from conformance.recorder import cli_scenarios, dns_scenarios, http_scenarios
+from conformance.recorder import acl_scenarios, cli_scenarios, dns_scenarios, http_scenarios
 from conformance.recorder.recording import CannotRecord, Recording
-from pyconsul_agent.version import CONSUL_VERSION
+from conformance.recordings import GOLDEN, RECORDED_VERSION
 from tests.support.network import go_offline
 
-KINDS = {"http": http_scenarios, "dns": dns_scenarios, "cli": cli_scenarios}
-VERSION_DIRECTORIES = {CONSUL_VERSION: ".", LATER_VERSION: "1.16"}
+KINDS = {"http": http_scenarios, "dns": dns_scenarios, "cli": cli_scenarios, "acl": acl_scenarios}
 VERSION_TIMEOUT_S = 60
 ELF_MAGIC = b"\x7fELF"
 UNCHANGED, DIFFERENT, WRITTEN, NOT_RECORDED = "unchanged", "different", "written", "not recorded"
@@ -42,9 +40,7 @@ def parse(arguments: Sequence[str]) -> argparse.Namespace:
     )
     parser.add_argument("kind", choices=KINDS)
     parser.add_argument("scenarios", nargs="*", default=[], metavar="SCENARIO", help="a name or pattern (default: all)")
-    parser.add_argument(
-        "--consul", required=True, metavar="PATH", help="the binary; its version selects the recordings"
-    )
+    parser.add_argument("--consul", required=True, metavar="PATH", help=f"the binary of Consul {RECORDED_VERSION}")
     parser.add_argument("--check", action="store_true", help="write nothing, and fail if a recording would change")
     parser.add_argument(
         "--golden", type=Path, default=GOLDEN, metavar="DIR", help="use this directory instead of conformance/golden"
@@ -87,33 +83,34 @@ def find_consul(path: str) -> tuple[str, str]:
 
 
 def select(options: argparse.Namespace, version: str) -> tuple[Path, list[str]]:
-    """Return the directory with a version's recordings, and the names of the requested scenarios. Raises Refused."""
+    """Return the directory with the recordings, and the names of the requested scenarios. Raises UsageError."""
     kind = options.kind
-    directories = {release: options.golden / name / kind for release, name in VERSION_DIRECTORIES.items()}
-    available = {
-        release: found_names for release, path in directories.items() if (found_names := KINDS[kind].names(path))
-    }
-    if not available:
+    if version != RECORDED_VERSION:
+        raise UsageError(
+            f"{options.consul} is Consul {version}, but the recordings need Consul {RECORDED_VERSION}. See {MANUAL}."
+        )
+    directory = options.golden / kind
+    if not (available := KINDS[kind].names(directory)):
         raise UsageError(f"{options.golden} has no {kind} scenarios.")
-    wrong_version = f"{options.consul} is Consul {version}, but"
-    if version not in available:
-        raise UsageError(f"{wrong_version} the {kind} recordings need Consul {' or '.join(available)}. See {MANUAL}.")
-
     selected_names: list[str] = []
     for pattern in options.scenarios or ["*"]:
-        matches = {
-            release: found_names
-            for release, names in available.items()
-            if (found_names := fnmatch.filter(names, pattern))
-        }
-        if not matches:
-            raise UsageError(
-                f"no {kind} scenario matches {pattern}. The scenarios are: {', '.join(available[version])}."
-            )
-        if version not in matches:
-            raise UsageError(f"{wrong_version} {kind} {pattern} needs Consul {' or '.join(matches)}. See {MANUAL}.")
-        selected_names += [name for name in matches[version] if name not in selected_names]
-    return directories[version], selected_names
+        if not (matches := fnmatch.filter(available, pattern)):
+            raise UsageError(f"no {kind} scenario matches {pattern}. The scenarios are: {', '.join(available)}.")
+        selected_names += [name for name in matches if name not in selected_names]
+    return directory, selected_names
+
+
+def record(kind: str, directory: Path, names: list[str], consul: str) -> Iterator[Recording | CannotRecord]:
+    """Yield the new recording of each scenario, or the reason why there is none."""
+    if kind == "cli":
+        outcomes = cli_scenarios.record_all(directory, names, consul)
+        yield from (outcomes[name] for name in names)
+        return
+    for name in names:
+        try:
+            yield KINDS[kind].record(directory, name, consul)
+        except CannotRecord as error:
+            yield error
 
 
 def store(recording: Recording, *, check: bool) -> str:
@@ -145,14 +142,15 @@ def main(arguments: Sequence[str]) -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)
 
     outcomes: Counter[str] = Counter()
+    recordings = record(options.kind, directory, names, consul)
     for name in names:
         try:
-            recording = KINDS[options.kind].record(directory, name, consul)
+            recording = next(recordings)
         except KeyboardInterrupt:
             print(f"scripts/record: interrupted; {options.kind} {name} was not recorded.", file=sys.stderr)
             return 1
-        except CannotRecord as error:
-            outcome, details = NOT_RECORDED, [str(error)]
+        if isinstance(recording, CannotRecord):
+            outcome, details = NOT_RECORDED, [str(recording)]
         else:
             outcome = store(recording, check=options.check)
             details = [*recording.differences, *(f"skipped {part}" for part in recording.skipped)]

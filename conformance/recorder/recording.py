@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+LEGACY_REASON = "Consul 1.11 removed the legacy ACL API"
 CLOUD_LOOKUP = "provider="
 CLOUD_LOOKUP_REASON = "it uses cloud auto-join, and the recorder never lets Consul query a cloud provider"
 

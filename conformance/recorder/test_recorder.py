@@ -1,18 +1,16 @@
 """`scripts/record` reproduces the stored recordings from a real Consul, and refuses every other program."""
 
 import json
-import os
 import shutil
 import subprocess
 import sys
 
 import pytest
 
-from conformance.http.replay import GOLDEN
 from conformance.recorder import dns_scenarios, http_scenarios
 from conformance.recorder.main import UsageError, find_consul, parse, select
 from conformance.recorder.recording import CannotRecord, format_json
-from tests.support import programs
+from conformance.recordings import GOLDEN
 from tests.support.processes import ROOT
 
 
@@ -37,10 +35,10 @@ def consul(real_116, own_network):
 @pytest.mark.parametrize(
     ("arguments", "version", "message"),
     [
-        (["http"], "1.8.7", "is Consul 1.8.7, but the http recordings need Consul 1.10.11 or 1.16.4"),
-        (["cli", "kv"], "1.16.4", "is Consul 1.16.4, but the cli recordings need Consul 1.10.11"),
-        (["dns", "zone-apex", "edns"], "1.16.4", "is Consul 1.16.4, but dns edns needs Consul 1.10.11"),
+        (["http"], "1.10.11", "is Consul 1.10.11, but the recordings need Consul 1.16.4"),
         (["dns", "nothing"], "1.16.4", "no dns scenario matches nothing. The scenarios are: addr-names, "),
+        (["acl", "nothing"], "1.16.4", "no acl scenario matches nothing. The scenarios are: allow, deny."),
+        (["cli", "--golden", "nowhere"], "1.16.4", "nowhere has no cli scenarios"),
     ],
 )
 def test_unknown_version_or_scenario_is_rejected(arguments, version, message):
@@ -65,7 +63,7 @@ def test_cloud_auto_join_scenario_is_rejected_before_start(tmp_path):
 
 @pytest.mark.parametrize(
     ("name", "width"),
-    [("http/transcripts/kv/basic.json", http_scenarios.WIDTH), ("1.16/dns/cases/zone-apex.json", dns_scenarios.WIDTH)],
+    [("http/transcripts/kv/basic.json", http_scenarios.WIDTH), ("dns/cases/zone-apex.json", dns_scenarios.WIDTH)],
 )
 def test_new_recordings_match_stored_layout(name, width):
     stored_text = (GOLDEN / name).read_text()
@@ -74,21 +72,19 @@ def test_new_recordings_match_stored_layout(name, width):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("version", "kind", "names"),
+    ("kind", "names"),
     [
-        ("1.16.4", "http", ["kv/cas", "status/basic", "acl/bootstrap"]),
-        ("1.16.4", "dns", ["zone-apex", "addr-names", "node-lookup"]),
-        ("1.10.11", "http", ["kv/cas", "status/basic", "acl/bootstrap"]),
-        ("1.10.11", "dns", ["zone-apex", "addr-names", "node-lookup"]),
-        ("1.10.11", "cli", ["version", "keygen", "validate", "tls"]),
+        ("http", ["kv/cas", "status/basic", "acl/bootstrap"]),
+        ("dns", ["zone-apex", "addr-names", "node-lookup"]),
+        ("cli", ["version", "keygen", "validate", "tls"]),
+        ("acl", ["allow"]),
     ],
 )
-def test_recording_is_idempotent(version, kind, names, own_network):
-    variable = programs.CONSULS[version]
-    if not os.environ.get(variable):
-        raise programs.Missing(f"${variable} does not name the binary of Consul {version}")
-    lines = [*(f"{kind} {name}: unchanged" for name in names), f"Consul {version}: {len(names)} unchanged"]
-    assert record(os.environ[variable], kind, *names, "--check") == (0, "\n".join(lines) + "\n")
+def test_recording_is_idempotent(kind, names, consul):
+    code, output = record(consul, kind, *names, "--check")
+    lines = [line for line in output.splitlines() if not line.startswith("    skipped ")]
+    expected = [*(f"{kind} {name}: unchanged" for name in names), f"Consul 1.16.4: {len(names)} unchanged"]
+    assert (code, lines) == (0, expected)
 
 
 def renew(consul, golden, kind, name, path):
@@ -109,9 +105,9 @@ def renew(consul, golden, kind, name, path):
 
 @pytest.mark.long
 def test_http_transcript_matches_stored_one(consul, tmp_path):
-    name = "1.16/http/scenarios/kv/cas.json"
+    name = "http/scenarios/kv/cas.json"
     copy(name, tmp_path / name)
-    transcript = "1.16/http/transcripts/kv/cas.json"
+    transcript = "http/transcripts/kv/cas.json"
     new = renew(consul, tmp_path, "http", "kv/cas", tmp_path / transcript)
     stored_transcript = json.loads((GOLDEN / transcript).read_text())
     assert [(step["request"], step["status"]) for step in new["steps"]] == [
@@ -121,7 +117,7 @@ def test_http_transcript_matches_stored_one(consul, tmp_path):
 
 @pytest.mark.long
 def test_dns_results_match_stored_ones(consul, tmp_path):
-    name = "1.16/dns/cases/addr-names.json"
+    name = "dns/cases/addr-names.json"
     path = copy(name, tmp_path / name)
     case = json.loads(path.read_text())
     for step in case["steps"]:
@@ -132,7 +128,7 @@ def test_dns_results_match_stored_ones(consul, tmp_path):
 
 @pytest.mark.long
 def test_cli_recordings_omit_help_text(consul, tmp_path):
-    path = tmp_path / "1.16/cli/kv.json"
+    path = tmp_path / "cli/kv.json"
     path.parent.mkdir(parents=True)
     runs = [
         {"name": "usage", "setup": "none", "argv": ["consul", "kv"]},
@@ -150,7 +146,7 @@ def test_cli_recordings_omit_help_text(consul, tmp_path):
 @pytest.mark.long
 def test_recorder_lists_unrecorded_scenario_and_records_the_rest(consul, tmp_path):
     for name in ("flags.json", "keygen.json"):
-        copy(f"cli/{name}", tmp_path / "1.16/cli" / name)
+        copy(f"cli/{name}", tmp_path / "cli" / name)
     code, output = record(consul, "cli", "--golden", tmp_path)
     assert code == 1
     assert output.startswith("cli flags: not recorded\n    it is a table of the flags")

@@ -2,7 +2,7 @@
 
 Each step has one of the keys `do` (HTTP), `rpc` (a call on the server port), `cert`, `csr`, `cli`, `log`, `sleep`,
 `launch`, `fails` or `install`. Values that vary between runs appear as named placeholders in the transcripts. `detail`
-is not compared.
+is not compared. `connect/bootstrap` was recorded from Consul 1.16.4, because it needs `ports.grpc_tls`.
 """
 
 from __future__ import annotations
@@ -345,6 +345,8 @@ def find_differences(recorded: Any, actual: Any, path: str = "") -> list[str]:
             for child_path, recorded_child, other in pairs
             for line in find_differences(recorded_child, other, child_path)
         ]
+    if path.endswith(".stats_tags") and isinstance(actual, list):  # Envoy applies each rule to the whole name
+        recorded, actual = (sorted(rules, key=json.dumps) for rules in (recorded, actual))
     if recorded == actual:
         return []
     return [f"{path}: recorded {json.dumps(recorded)[:600]}, got {json.dumps(actual)[:600]}"]
@@ -356,13 +358,31 @@ def names() -> list[str]:
     return sorted(str(path.relative_to(folder).with_suffix("")) for path in folder.rglob("*.json"))
 
 
-WITH_REASON = {
+OTHER_RESULTS = {
     ("https/command-line", 3): {
         "stderr": "Error querying Consul agent: Unexpected response code: 400 "
         "(Client sent an HTTP request to an HTTPS server.)\n"
-    }
+    },
+    ("rpc/bytes", 8): {"error": "AutoEncrypt.AllowTLS must be enabled in order to use this endpoint"},
+    ("connect/rotation", 10): {"status": 200, "body": ""},
+    ("connect/bootstrap", 1): {
+        "exit": 1,
+        "body": "",
+        "stderr": "TLS to the agent's gRPC port needs -ca-file or -grpc-ca-file\n",
+    },
 }
-"""Steps at which `kv get` adds the reason to the recorded status, as docs/reference/differences.md says."""
+"""Steps with another result than the recorded one.
+
+As in Consul 1.16.4, `kv get` adds the reason to a status, and Connect is on by default. A CA's configuration keeps the
+stored key that a request omits, and Envoy is not started without a CA to verify its agent
+(docs/reference/differences.md).
+"""
+CHANGED_FIELDS = {
+    "auto-encrypt/client": (".DebugConfig.VerifyOutgoing:", ".DebugConfig.VerifyServerHostname:"),
+    "connect/bootstrap": (".metadata.envoy_version:",),
+    "connect/secondary": (".Config.RootCertTTL:",),
+}
+"""Fields that Consul 1.16.4 has moved, added or removed."""
 HASHICORP_NAME = ",O=HashiCorp Inc.,postalCode=94105,street=101 Second Street,L=San Francisco,ST=CA,C=US"
 """The part of the recorded CA's subject that `tls ca create` omits, as docs/reference/differences.md says."""
 
@@ -378,5 +398,8 @@ def replay(name: str, address: str, command: str, peer_command: str) -> list[str
     return [
         f"step {number} {json.dumps(step)[:160]} {line}"
         for number, (step, want, got) in enumerate(zip(scenario["steps"], transcript, observations, strict=True))
-        for line in find_differences(want | WITH_REASON[name, number] if (name, number) in WITH_REASON else want, got)
+        for line in find_differences(
+            want | OTHER_RESULTS[name, number] if (name, number) in OTHER_RESULTS else want, got
+        )
+        if not any(field in line for field in CHANGED_FIELDS.get(name, ()))
     ]

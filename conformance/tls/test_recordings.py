@@ -16,6 +16,7 @@ def test_tls_behavior_matches_recording(name, net):
     assert replay(name, f"{net}.1", shlex.join(OURS), shlex.join(OURS)) == []
 
 
+@pytest.mark.usefixtures("presented_version")
 @pytest.mark.parametrize("leader", ["ours", "real"])
 @pytest.mark.parametrize("name", [name for name in names() if name.startswith("matrix/")])
 def test_mixed_cluster_tls_behavior_matches_recording(name, leader, net, real):

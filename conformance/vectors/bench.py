@@ -159,14 +159,14 @@ class Bench:
                 other_datacenters=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
             ),
             rpc_config.ConfigEntries(
-                store, proposer, blocking, prove=leadership.verify, connect_enabled=lambda: connect_enabled
+                store, proposer, blocking, prove=leadership.verify, connect_enabled=connect_enabled
             ),
             rpc_connect.DiscoveryChains(store, blocking, datacenter=datacenter, ca=lambda: ca),
             rpc_connect.ConnectCA(store, blocking, ca=lambda: ca),
             FederationStates(store, proposer, blocking),
             rpc_intention.Intentions(
                 store, proposer, blocking,
-                uuid=self.uuid, wall_ns=lambda: 0, connect_enabled=lambda: connect_enabled, default_allow=True,
+                uuid=self.uuid, wall_ns=lambda: 0, connect_enabled=connect_enabled, default_allow=True,
             ),
         )  # fmt: skip
 

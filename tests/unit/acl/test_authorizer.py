@@ -72,7 +72,7 @@ def test_decisions_match_consul_recording(scenario):
             else:
                 with pytest.raises(RPCError) as exc_info:
                     evaluate_permission(token_authorizer, *words)
-                assert f"Bad request: {exc_info.value}" == body
+                assert str(exc_info.value) == body
             checked_count += 1
     assert checked_count > 25
 

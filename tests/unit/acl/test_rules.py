@@ -9,7 +9,7 @@ from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.state.acl import policy_hash, role_hash, token_hash
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
-from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY, READ_ONLY_POLICY
+from pyconsul_agent.structs.acl_builtin import NEWER_MANAGEMENT_POLICY, READ_ONLY_POLICY
 from pyconsul_agent.wire.go.gojson_reader import decode
 from tests.unit.acl.rules_support import decode_token, recorded_steps
 
@@ -142,14 +142,14 @@ def test_builtin_policies_match_consul():
     (policy,) = [
         body
         for step, _, body in recorded_steps("bootstrap")
-        if step["do"] == f"GET /v1/acl/policy/{MANAGEMENT_POLICY.id}"
+        if step["do"] == f"GET /v1/acl/policy/{NEWER_MANAGEMENT_POLICY.id}"
     ]
-    assert (MANAGEMENT_POLICY.name, MANAGEMENT_POLICY.description, MANAGEMENT_POLICY.rules) == (
+    assert (NEWER_MANAGEMENT_POLICY.name, NEWER_MANAGEMENT_POLICY.description, NEWER_MANAGEMENT_POLICY.rules) == (
         policy["Name"],
         policy["Description"],
         policy["Rules"],
     )
-    assert base64.b64encode(policy_hash(MANAGEMENT_POLICY)).decode() == policy["Hash"]
+    assert base64.b64encode(policy_hash(NEWER_MANAGEMENT_POLICY)).decode() == policy["Hash"]
     assert parse_rules(READ_ONLY_POLICY.rules).unnamed == dict.fromkeys(
         ("acl", "keyring", "operator", "mesh", "peering"), "read"
     )

@@ -2,6 +2,7 @@
 
 import io
 import json
+import re
 import threading
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -73,6 +74,12 @@ def assert_same(run, result, address):
             assert actual.startswith((head, head.removesuffix("\n"))), actual
         else:
             assert actual == expected
+
+
+def recorded_error(command, name):
+    """Return the status and the body of the response that a recorded run shows in its error."""
+    status, text = re.search(r"response code: (\d+) \((.*)\)", case(command, name)["stderr"], re.DOTALL).groups()
+    return int(status), text.encode()
 
 
 def case(command, name):

@@ -9,7 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from conformance.cli.compare import with_advice
+from conformance.cli.compare import as_intended, with_advice
+from conformance.recordings import RECORDED_VERSION
 from pyconsul_agent.cli.commands.agent import AGENT, FLAGS, build_options, sources_from_flags
 from pyconsul_agent.cli.flags import Flag, HelpRequested, UsageError, parse
 from pyconsul_agent.cli.main import main
@@ -302,9 +303,10 @@ def test_all_help_flag_spellings_work():
 )
 def test_modern_banner_matches_consul(name):
     recording = RUNS[name]
-    screen, mark, _ = recording["stdout"].partition("==> Log data will now stream in as it occurs:\n\n")
+    screen, mark, _ = as_intended(recording, "stdout").partition("==> Log data will now stream in as it occurs:\n\n")
     node_id = screen.split("Node ID: '")[1].split("'")[0]
-    assert banner(parse_options(*recording["argv"][2:]), node_id=node_id, encrypted=False) == screen + mark
+    options = parse_options(*recording["argv"][2:], f"-present-version={RECORDED_VERSION}")
+    assert banner(options, node_id=node_id, encrypted=False) == screen + mark
 
 
 CLASSIC = """\
@@ -333,7 +335,7 @@ def test_classic_banner_matches_consul_0_5():
 
 def test_banner_shows_encryption_with_keyring_file_only():
     modern = banner(parse_options("-data-dir=/d"), node_id="x", encrypted=True)
-    assert "           Encrypt: Gossip: true, TLS-Outgoing: false," in modern
+    assert "     Gossip Encryption: true\n" in modern
     classic = banner(parse_options("-data-dir=/d", "-log-format=classic"), node_id="x", encrypted=True)
     assert "    Gossip encrypt: true, RPC-TLS: false," in classic
 

@@ -52,7 +52,7 @@ def test_config_commands_find_the_admin_token_of_a_server(command, tmp_path, mon
 
     def respond(method, target, body, headers):
         tokens.append(headers.get("X-Consul-Token"))
-        return 200, [] if method == "GET" else True
+        return 200, True if method != "GET" else {"Kind": "mesh"} if target.endswith("/m") else []
 
     assert run_command(["config", *command.split()], respond, stdin=b'Kind = "mesh"')[0] == 0
     assert tokens == ["admin"]

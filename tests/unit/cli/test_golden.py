@@ -9,14 +9,25 @@ import sys
 
 import pytest
 
+from conformance.recordings import RECORDED_VERSION
 from pyconsul_agent.cli.command_table import COMMANDS
 from pyconsul_agent.cli.main import main
-from tests.unit.cli.golden_support import CLOSED, GOLDEN, assert_same, case, recorded_runs, replay, server
+from pyconsul_agent.version import PRESENT_VERSION_VARIABLE
+from tests.unit.cli.golden_support import (
+    CLOSED,
+    GOLDEN,
+    assert_same,
+    case,
+    recorded_error,
+    recorded_runs,
+    replay,
+    server,
+)
 
 # --- without an agent ----------------------------------------------------------------------------------------------
 
 KNOWN_DIFFERENCES = {
-    # flags of 0.5 - 0.7 that 1.10 refuses and we accept
+    # flags of 0.5 - 0.7 that Consul refuses and we accept
     "agent-old-dc-flag", "agent-old-atlas-flag", "old-rpc-addr-flag", "validate-old.json",
     # `members -detailed` asks for our release, which the address in its error shows
     "double-dash-flag",
@@ -32,6 +43,7 @@ OFFLINE_RUNS = [
 
 @pytest.mark.parametrize("run", OFFLINE_RUNS)
 def test_offline_commands_match_recording(run):
+    run = {**run, "env": {**run.get("env", {}), PRESENT_VERSION_VARIABLE: RECORDED_VERSION}}
     assert_same(run, replay(run, CLOSED), CLOSED)
 
 
@@ -114,22 +126,21 @@ def test_member_states_are_shown():
 JOIN_ERROR = (
     b"1 error occurred:\n\t* Failed to join 127.0.0.77:8301: dial tcp 127.0.0.77:8301: connect: connection refused\n\n"
 )
-REFERENCE_VERSION = ("GET", "/v1/agent/version", 200, {"HumanVersion": "1.10.11"})
 ANSWERS = {
     # run -> [(method, target, status, body)]
     "join": [("PUT", "/v1/agent/join/127.0.0.2", 200, b"")],
     "join-fails": [("PUT", "/v1/agent/join/127.0.0.77", 500, JOIN_ERROR)],
     "join-wan": [("PUT", "/v1/agent/join/127.0.0.2?wan=1", 200, b"")],
     "join-wan-client": [("PUT", "/v1/agent/join/127.0.0.2?wan=1", 500, b"Must be a server to join WAN cluster")],
-    "denied-join": [("PUT", "/v1/agent/join/127.0.0.4", 403, b"Permission denied")],
+    "denied-join": [("PUT", "/v1/agent/join/127.0.0.4", *recorded_error("join", "denied-join"))],
     "leave-client": [("PUT", "/v1/agent/leave", 200, b"")],
-    "acl-deny-leave": [("PUT", "/v1/agent/leave", 403, b"Permission denied")],
+    "acl-deny-leave": [("PUT", "/v1/agent/leave", *recorded_error("leave", "acl-deny-leave"))],
     "force-leave-failed": [("PUT", "/v1/agent/force-leave/server3", 200, b"")],
     "force-leave-prune": [("PUT", "/v1/agent/force-leave/server3?prune=1", 200, b"")],
     "acl-reload": [("PUT", "/v1/agent/reload", 200, b"")],
-    "denied-monitor": [("GET", "/v1/agent/monitor?loglevel=INFO", 403, b"Permission denied")],
-    "acl-deny-info": [("GET", "/v1/agent/self", 403, b"Permission denied")],
-    "denied-event": [("GET", "/v1/agent/self", 403, b"Permission denied")],
+    "denied-monitor": [("GET", "/v1/agent/monitor?loglevel=INFO", *recorded_error("monitor", "denied-monitor"))],
+    "acl-deny-info": [("GET", "/v1/agent/self", *recorded_error("info", "acl-deny-info"))],
+    "denied-event": [("GET", "/v1/agent/self", *recorded_error("event", "denied-event"))],
     "event": [
         ("GET", "/v1/agent/self", 200, {}),
         ("PUT", "/v1/event/fire/deploy", 200, {"ID": "067103cc-a363-3952-831c-5d4f888f1940"}),
@@ -152,12 +163,12 @@ ANSWERS = {
             b'raft apply failed: invalid session "00000000-0000-4000-8000-000000000000"',
         )
     ],
-    "acl-deny-kv": [("PUT", "/v1/kv/a", 403, b"Permission denied")],
-    "acl-bad-token": [("GET", "/v1/kv/a", 403, b"ACL not found"), REFERENCE_VERSION],
+    "acl-deny-kv": [("PUT", "/v1/kv/a", *recorded_error("kv", "acl-deny-kv"))],
+    "acl-bad-token": [("GET", "/v1/kv/a", 403, b"ACL not found")],
     "kv-get-missing": [("GET", "/v1/kv/nope", 404, b"")],
     "kv-get-recurse-none": [("GET", "/v1/kv/zzz?recurse=", 404, b"")],
-    "kv-get-dc": [("GET", "/v1/kv/app/name?dc=nodc", 500, b"No path to datacenter"), REFERENCE_VERSION],
-    "namespace-oss": [("GET", "/v1/kv/w/name?ns=x", 400, b"Invalid query parameter"), REFERENCE_VERSION],
+    "kv-get-dc": [("GET", "/v1/kv/app/name?dc=nodc", 500, b"No path to datacenter")],
+    "namespace-oss": [("GET", "/v1/kv/w/name?ns=x", *recorded_error("kv", "namespace-oss"))],
     "kv-export-none": [
         ("GET", "/v1/kv-expiry/zzz?recurse=", 404, b""),
         ("GET", "/v1/kv/zzz?recurse=", 404, b""),
@@ -174,7 +185,9 @@ ANSWERS = {
             b'address "127.0.0.99:8300" was not found in the Raft configuration',
         )
     ],
-    "denied-raft-list-peers": [("GET", "/v1/operator/raft/configuration", 403, b"Permission denied")],
+    "denied-raft-list-peers": [
+        ("GET", "/v1/operator/raft/configuration", *recorded_error("operator", "denied-raft-list-peers"))
+    ],
     "raft-list-peers-agent-default-token": [
         (
             "GET",
@@ -184,7 +197,7 @@ ANSWERS = {
                 "Servers": [
                     {
                         "ID": "11111111-1111-4111-8111-111111111111", "Node": "server1", "Address": "127.0.0.1:8300",
-                        "Leader": True, "ProtocolVersion": "3", "Voter": True,
+                        "Leader": True, "ProtocolVersion": "3", "Voter": True, "LastIndex": 174,
                     }
                 ],
                 "Index": 1,
@@ -249,8 +262,7 @@ def test_agent_commands_match_recording(run):
     def answer(method, target, body, headers):
         wanted_method, wanted_target, status, reply = expected.pop(0)
         assert (method, target) == (wanted_method, wanted_target)
-        token = None if target == REFERENCE_VERSION[1] else run.get("env", {}).get("CONSUL_HTTP_TOKEN")
-        assert headers.get("X-Consul-Token") == token
+        assert headers.get("X-Consul-Token") == run.get("env", {}).get("CONSUL_HTTP_TOKEN")
         return status, reply
 
     with server(answer) as address:
@@ -420,28 +432,22 @@ def keyring_pools(*keys, lan=4):
     return [pool(True, 3 if lan == 4 else 1), pool(False, lan)]
 
 
-def recorded_error(name):
-    """The body of the error that a recorded run shows."""
-    text = case("keyring", name)["stderr"]
-    return text.removeprefix("error: Unexpected response code: 500 (").removesuffix(")\n").encode()
-
-
 KEYRING_ANSWERS = {
     # run -> (method, query, key, status, body)
     "keyring-list": ("GET", "", "", 200, keyring_pools(FIRST)),
     "keyring-install": ("POST", "", SECOND, 200, b""),
     "keyring-use": ("PUT", "", SECOND, 200, b""),
     "keyring-list-2": ("GET", "", "", 200, keyring_pools(FIRST, SECOND)),
-    "keyring-remove-primary": ("DELETE", "", SECOND, 500, recorded_error("keyring-remove-primary")),
+    "keyring-remove-primary": ("DELETE", "", SECOND, *recorded_error("keyring", "keyring-remove-primary")),
     "keyring-use-back": ("PUT", "", FIRST, 200, b""),
     "keyring-remove": ("DELETE", "", SECOND, 200, b""),
-    "keyring-install-bad": ("POST", "", "abc", 500, recorded_error("keyring-install-bad")),
-    "keyring-on-client": ("GET", "", "", 500, recorded_error("keyring-on-client")),
+    "keyring-install-bad": ("POST", "", "abc", *recorded_error("keyring", "keyring-install-bad")),
+    "keyring-on-client": ("GET", "", "", 200, keyring_pools(FIRST)),
     "keyring-list-local": ("GET", "?local-only=true", "", 200, keyring_pools(FIRST)[1:]),
     "keyring-relay": ("GET", "?relay-factor=1", "", 200, keyring_pools(FIRST)),
     "acl-keyring-list": ("GET", "", "", 200, keyring_pools(FIRST, lan=2)),
     "keyring-agent-default-token": ("GET", "", "", 200, keyring_pools(FIRST, lan=2)),
-    "denied-keyring": ("GET", "", "", 500, recorded_error("denied-keyring")),
+    "denied-keyring": ("GET", "", "", *recorded_error("keyring", "denied-keyring")),
     "keyring-none": None,
     "keyring-install-local": None,
     "keyring-relay-bad": None,

@@ -20,7 +20,7 @@ def test_migration_blockers_are_listed(tmp_path):
     (tmp_path / "agent.hcl").write_text('data_dir = "data"\nno_such_key = true')
     code, text = check("1.16/routes.snap", str(tmp_path))
     assert code == 2
-    assert "no_such_key" in text and "1.16.4" in text
+    assert "no_such_key" in text
 
 
 @pytest.mark.gate

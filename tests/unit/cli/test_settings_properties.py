@@ -15,7 +15,7 @@ from tests.support.tiers import seed_params
 from tests.unit.cli.settings_support import ROOT, open_site, read_tree
 
 KINDS = sorted(set(config_entries.KINDS) - {"sameness-group", "file-system-certificate"})
-"""The kinds that a cluster accepts with the default `present_version`."""
+"""The kinds that `random_entries` generates."""
 FOREIGN_KEYS = ("app/state/count", "app/lease", "application/count", "config/billing/data", "top")
 EDITS = 2
 

@@ -11,7 +11,7 @@ from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot import write_archive
 from pyconsul_agent.wire.snapshot_records import RECORD_TYPE_NAMES, count_records
-from tests.unit.cli.golden_support import CLOSED, assert_same, case, recorded_runs, replay
+from tests.unit.cli.golden_support import CLOSED, assert_same, case, recorded_error, recorded_runs, replay
 from tests.unit.cli.snapshot_support import SNAP_B, VECTORS, server
 
 KINDS = {name: kind for kind, name in RECORD_TYPE_NAMES.items()}
@@ -94,7 +94,8 @@ def test_save_writes_archive(name, here):
         assert (method, path) == ("GET", "/v1/snapshot")
         assert headers.get("X-Consul-Token") == run.get("env", {}).get("CONSUL_HTTP_TOKEN")
         if not index:
-            return 403, {}, b"Permission denied", False
+            status, text = recorded_error("snapshot", name)
+            return status, {}, text, False
         return 200, {"X-Consul-Index": str(index)}, SNAP_B.read_bytes(), False
 
     with server(answer) as address:

@@ -24,7 +24,7 @@ def address():
 
 
 def test_version_prints_presented_and_pyconsul_versions(monkeypatch):
-    assert consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="1.16.4")[1].startswith("Consul v1.16.4\nProtocol")
+    assert consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="1.16.4")[1].startswith("Consul v1.16.4\nBuild Date")
     assert "Must be one of" in consul(CLOSED, "version", PYCONSUL_PRESENT_VERSION="3")[2]
     monkeypatch.setattr(sys, "argv", ["/usr/bin/pyconsul"])
     assert consul(CLOSED, "version")[1].startswith(f"Consul v1.22.0\npyconsul v{VERSION}\n")

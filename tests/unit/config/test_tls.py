@@ -137,7 +137,7 @@ def test_grpc_verify_incoming_is_enabled_only_by_tls_block():
 def test_banner_and_api_show_effective_settings(keys):
     agent_options = make_options(**FILES, verify_server_hostname=True, **keys)
     screen = banner(agent_options, node_id="id", encrypted=False)
-    assert "TLS-Outgoing: true, TLS-Incoming: true, Auto-Encrypt-TLS: false" in screen
+    assert "Internal RPC TLS: Verify Incoming: true, Verify Outgoing: true (Verify Hostname: true)" in screen
     debug_fields = debug_config(agent_options, "id")["TLS"]["InternalRPC"]
     names = ("CAFile", "VerifyIncoming", "VerifyOutgoing", "VerifyServerHostname", "KeyFile")
     assert [debug_fields[name] for name in names] == ["ca.pem", True, True, True, "hidden"]

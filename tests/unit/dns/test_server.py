@@ -51,7 +51,7 @@ def test_replies_match_consul_recording(name):
                 if "http" in step:
                     register(catalog, step)
                     continue
-                if "query." in step["dns"].get("name", "") or step.get("match"):
+                if "sleep" in step or "query." in step["dns"].get("name", "") or step.get("match"):
                     continue
                 query_count += 1
                 send = setup.tcp if step["dns"].get("transport") == "tcp" else setup.udp

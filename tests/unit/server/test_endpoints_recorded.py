@@ -62,6 +62,8 @@ SERVICES = (
 )  # fmt: skip
 METHODS = methods.METHODS
 FIRST_CLUSTER_ENDS = "p205"
+ENTRY_HASH = b"Hash"
+"""A field of config entries that Consul 1.16.4 has, and the recorded 1.10.11 lacks."""
 
 
 class OneServer:
@@ -120,7 +122,7 @@ class Bench:
             Internal(self.store, blocking, lambda name, payload: self.events.append((name, payload))),
             AutopilotOperator(self.store, self.proposer, blocking, server_states),
             RaftOperator(leadership, OneServer(), OneMember()),
-            ConfigEntries(self.store, self.proposer, blocking, prove=leadership.verify, connect_enabled=lambda: False),
+            ConfigEntries(self.store, self.proposer, blocking, prove=leadership.verify, connect_enabled=False),
             DiscoveryChains(self.store, blocking, datacenter="dc1", ca=lambda: None),
             ConnectCA(self.store, blocking, ca=lambda: None),
             FederationStates(self.store, self.proposer, blocking),
@@ -130,7 +132,7 @@ class Bench:
                 blocking,
                 uuid=lambda: "",
                 wall_ns=lambda: 0,
-                connect_enabled=lambda: False,
+                connect_enabled=False,
                 default_allow=True,
             ),
         ]
@@ -198,7 +200,9 @@ MASKED_KEYS = {b"Index", b"CreateIndex", b"ModifyIndex", b"LastContact"}
 
 def mask_indexes(value):
     if isinstance(value, dict):
-        return {key: 0 if key in MASKED_KEYS else mask_indexes(item) for key, item in value.items()}
+        return {
+            key: 0 if key in MASKED_KEYS else mask_indexes(item) for key, item in value.items() if key != ENTRY_HASH
+        }
     if isinstance(value, list):
         return [mask_indexes(item) for item in value]
     if isinstance(value, bytes) and any(name in value for name in MASKED_KEYS):
@@ -295,6 +299,8 @@ async def replay():
         expected = unpack(bytes.fromhex(pair["response"]["body_hex"]))
         if name == "Session.Apply":
             bench.next_id = next_session_id(b"" if wanted_error else expected)
+        if name == "Catalog.GatewayServices" and not wanted_error:
+            expected[b"Services"] = expected[b"Services"] or []  # Consul 1.10.11 sends nil, and 1.16.4 an empty list
         error, actual = await bench.call(
             name, translate_indexes(body, index_map) if isinstance(body, dict) else pack(body)
         )
