@@ -305,8 +305,7 @@ class Trial:
 
 async def find_differences(seed, site):
     """(stage, route) -> an example of an answer that changed."""
-    version = {"present_version": "1.22"} if seed % 2 else {}
-    api = await site.server(connect={"enabled": True}, **version)
+    api = await site.server(connect={"enabled": True})
     trial = Trial(api, seed)
     await trial.add_visible_rows()
     secret, requests, examples = await api.token(trial.rules), await trial.requests(), {}

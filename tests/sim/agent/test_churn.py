@@ -124,7 +124,7 @@ def test_no_object_is_left_behind_for_each_name(monkeypatch, cache_entries_max):
     monkeypatch.setattr(factories, "CacheLimits", partial(CacheLimits, entries_max=cache_entries_max))
 
     async def scenario(site):
-        site.flags = {"ports": {"dns": 8600}, "present_version": "latest", "log_level": "INFO"}
+        site.flags = {"ports": {"dns": 8600}, "log_level": "INFO"}
         nodes = [await site.found(), await site.join(await site.token())]
 
         def counts():

@@ -301,24 +301,6 @@ def test_t_join_is_retried_until_server_is_found():
 
 
 @pytest.mark.heavy
-def test_departed_agent_exits_when_join_fails_as_1_10():
-    """It looks for nobody by itself, so it must not stay alone in silence."""
-
-    async def scenario(run):
-        node = run.nodes["client1"]
-        node.flags["start_join"] = ["10.0.0.99"]
-        node.flags["present_version"] = "1.10.11"
-        del node.flags["retry_join"]
-        await node.leave()
-        node.start()
-        await run.cluster.until("it ends", lambda: not node.process.running, 60)
-        assert node.exit_codes == [0, 1]
-        del run.nodes["client1"]
-
-    run_example(scenario, seed=59)
-
-
-@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [117, 139, 721, 1010, 1014, 1020])
 def test_restarted_containers_form_one_cluster(seed):
     """Whatever stops them, and at whatever addresses they return."""

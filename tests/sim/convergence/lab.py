@@ -81,8 +81,6 @@ class Lab:
     async def start(self):
         # Few trailing entries make a lagging follower install a snapshot.
         common = {"ports": {"dns": DNS_PORT, "grpc": GRPC_PORT}, "raft_trailing_logs": 4, "log_level": "INFO"}
-        if self.layout == "peered" or self.pick(True, False):
-            common["present_version"] = "latest"
         client_flags = (
             {"dns_config": {"use_cache": True, "cache_max_age": "2s"}},
             {"use_streaming_backend": self.pick(True, False)},

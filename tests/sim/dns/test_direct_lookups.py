@@ -21,7 +21,7 @@ from tests.support.example_cluster import PLACES, example
 ACLS = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": ROOT, "agent": ROOT}}
 PARTIAL_READ_RULES = rule("node_prefix", "", "read") + rule("node", "Big", "deny") + rule("node", "m2", "deny")
 PARTIAL_READ_RULES += rule("service_prefix", "", "read") + rule("service", "one", "deny")
-ACL_FLAGS = {"acl": ACLS, "present_version": "1.16.4"}
+ACL_FLAGS = {"acl": ACLS}
 NODES = {
     "Big": {"NodeMeta": {"a": "x" * 240, "b": "é" * 120, "rfc1035-c": "text"}},
     "m1": {"NodeMeta": {"env": "a`b"}, "ID": "abcd1234-0000-0000-0000-000000000001"},

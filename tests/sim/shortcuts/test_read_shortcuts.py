@@ -110,7 +110,7 @@ def test_shortcut_responses_match_general_path(place, secured, counts):
                 tasks.append(counts["tasks"])
             assert path not in usual_paths or 0 in tasks, path
 
-    flags = {"acl": ACLS, "tls": True, "present_version": "1.16.4"} if secured else {}
+    flags = {"acl": ACLS, "tls": True} if secured else {}
     example(scenario, http_config={"response_headers": {"X-Share": "100%d"}}, **flags)
 
 

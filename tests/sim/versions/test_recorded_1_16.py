@@ -114,8 +114,7 @@ OTHER_ANSWERS = {
 }
 
 
-@pytest.mark.parametrize("flags", [{}, {"present_version": "1.16.4"}], ids=["default", "1.16.4"])
-def test_read_responses_match_consul(flags):
+def test_read_responses_match_consul():
     async def scenario(run, server):
         different = []
         for row in load_recording("rpc-reads"):
@@ -127,7 +126,7 @@ def test_read_responses_match_consul(flags):
                 different.append((method, row["about"], ours, theirs))
         assert different == []
 
-    with_state("rich", scenario, **flags)
+    with_state("rich", scenario)
 
 
 def test_entries_chains_and_intentions_match_consul():

@@ -373,31 +373,14 @@ def test_peer_service_is_unhealthy_while_chain_target_is_down():
 
 
 @pytest.mark.gate
-@pytest.mark.parametrize(
-    ("flags", "prefixes"),
-    [
-        (
-            {},
-            {
-                "upstream.db.default.dc1",
-                "upstream.api.default.dc1",
-                "mesh_gateway_local",
-                "mesh_gateway_local_peered.db.default.dc1",
-            },
-        ),
-        (
-            {"present_version": "1.16.4"},
-            {
-                "upstream_peered.db.default.east",
-                "upstream.api.default.default.dc1",
-                "mesh_gateway_local.default",
-                "mesh_gateway_local_peered.db.default.default.dc1",
-            },
-        ),
-    ],
-    ids=["default", "1.16.4"],
-)
-def test_metric_names_follow_the_presented_version(flags, prefixes):
+def test_metric_names_include_peer_and_partition():
+    prefixes = {
+        "upstream_peered.db.default.east",
+        "upstream.api.default.default.dc1",
+        "mesh_gateway_local.default",
+        "mesh_gateway_local_peered.db.default.default.dc1",
+    }
+
     async def scenario(east, west):
         await export_db(east, west, {"DestinationName": "db", "DestinationPeer": "east"}, {"DestinationName": "api"})
         listeners = [
@@ -406,4 +389,4 @@ def test_metric_names_follow_the_presented_version(flags, prefixes):
         ]
         assert prefixes <= set(re.findall(r"'stat_prefix': '([^']*)'", str(listeners)))
 
-    simulate(scenario, **ON, **flags)
+    simulate(scenario, **ON)

@@ -203,7 +203,7 @@ def test_hostname_instance_is_omitted_from_endpoints():
     simulate(scenario)
 
 
-def test_xds_info_matches_presented_version():
+def test_xds_info_lists_ports_and_proxies():
     async def scenario(site):
         xds_info = (await (await site.server(**ON)).ok("GET /v1/agent/self"))["xDS"]
         assert xds_info.pop("SupportedProxies")["envoy"]

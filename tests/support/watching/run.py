@@ -108,7 +108,6 @@ class WatchRun:
             performance={"raft_multiplier": 1},
             connect={"enabled": True},
             use_streaming_backend=draw.random() < 0.75,
-            **draw.choice(({}, {"present_version": "1.16.4"})),
             **({"acl": {"enabled": True, "default_policy": "deny", "tokens": tokens}} if self._acls else {}),
         )
         self._client = self._cluster.nodes["client1"]
