@@ -34,6 +34,8 @@ CLIENT = "node-a"
 """The node name that the scenarios use."""
 SPECIAL = ("config", "agents", "flags", "files", "token", "ready", "skip_leader")
 """Scenario keys that indicate a need for more than a client with default settings."""
+WITHOUT_PEERING_PORT = {"ports": {"grpc_tls": -1}}
+"""The configuration that every recorded scenario has. It does not affect a client."""
 ACTIONS = ("launch", "restart", "write_file")
 STALE = re.compile(r"[?&](?:stale|cached)")
 BEHIND_S = 0.25
@@ -198,6 +200,8 @@ def names() -> list[str]:
 
 def _uses_defaults(name: str) -> bool:
     scenario = load_scenario(name)
+    if scenario.get("config") == WITHOUT_PEERING_PORT:
+        del scenario["config"]
     return not any(scenario.get(key) for key in SPECIAL) and not any(
         key in step or "/v1/agent/leave" in step.get("do", "") for step in scenario["steps"] for key in ACTIONS
     )
