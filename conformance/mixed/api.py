@@ -36,6 +36,8 @@ SPECIAL = ("config", "agents", "flags", "files", "token", "ready", "skip_leader"
 """Scenario keys that indicate a need for more than a client with default settings."""
 WITHOUT_PEERING_PORT = {"ports": {"grpc_tls": -1}}
 """The configuration that every recorded scenario has. It does not affect a client."""
+WITHOUT_CONNECT = WITHOUT_PEERING_PORT | {"connect": {"enabled": False}}
+"""Both clusters run without Connect, because their CAs would differ."""
 ACTIONS = ("launch", "restart", "write_file")
 STALE = re.compile(r"[?&](?:stale|cached)")
 BEHIND_S = 0.25
@@ -200,7 +202,7 @@ def names() -> list[str]:
 
 def _uses_defaults(name: str) -> bool:
     scenario = load_scenario(name)
-    if scenario.get("config") == WITHOUT_PEERING_PORT:
+    if scenario.get("config") in (WITHOUT_PEERING_PORT, WITHOUT_CONNECT):
         del scenario["config"]
     return not any(scenario.get(key) for key in SPECIAL) and not any(
         key in step or "/v1/agent/leave" in step.get("do", "") for step in scenario["steps"] for key in ACTIONS

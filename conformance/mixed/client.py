@@ -25,6 +25,7 @@ from tests.support.agents import Agent, Program, cluster, serf_health
 from tests.support.processes import OURS
 from tests.support.waiting import SLOWNESS, holds_within, wait_for
 
+NO_CONNECT = "-hcl=connect { enabled = false }"
 REST_S = 30.0
 """The pause between rounds, which leaves CPU time for other tests."""
 PROBLEMS_SHOWN = 5
@@ -82,13 +83,15 @@ def busy(real: Program, minutes: float, net: str) -> None:
 
 def stand(start: Any, program: Program, real: Program, net: str, first: int) -> Client:
     """Start a leader, join two more servers to it one by one, and add a Consul client."""
-    servers: list[Agent] = [start(program, "server1", f"{net}.{first}", "-server", "-bootstrap", steps.PATIENT)]
+    servers: list[Agent] = [
+        start(program, "server1", f"{net}.{first}", "-server", "-bootstrap", steps.PATIENT, NO_CONNECT)
+    ]
     steps.settle(servers)
     for number in (1, 2):
-        join = (f"-retry-join={net}.{first}", "-retry-interval=1s")
+        join = (f"-retry-join={net}.{first}", "-retry-interval=1s", NO_CONNECT)
         servers.append(start(program, f"server{number + 1}", f"{net}.{first + number}", "-server", *join))
         wait_for(lambda n=number: len(raft_ids(servers[0])) == n + 1, f"server{number + 1} is a peer")
-    client = start(real, CLIENT, f"{net}.{first + 3}", f"-retry-join={net}.{first}")
+    client = start(real, CLIENT, f"{net}.{first + 3}", f"-retry-join={net}.{first}", NO_CONNECT)
     steps.client_joins(client, servers)
     for server in servers:
         wait_for(partial(is_voter, servers[0], server.name), f"{server.name} votes")
