@@ -8,6 +8,7 @@ from pyconsul_agent.agent.checks.programs import SURVIVOR_NOTE, CheckPrograms
 from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, OUTPUT_BYTES_MAX, script_status, with_capture_note
 from pyconsul_agent.env.base import Process
+from pyconsul_agent.errors import os_reason
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.wire.go.gotypes import format_duration
@@ -39,7 +40,7 @@ def command_probe(
                 process, check.check_id, arguments, timeout_s=timeout_s, output_bytes_max=output_bytes_max
             )
         except (OSError, ValueError) as error:  # ValueError: a NUL in an argument
-            reason = ((error.strerror if isinstance(error, OSError) else "") or str(error)).lower()
+            reason = os_reason(error) if isinstance(error, OSError) else str(error).lower()
             return Result(CRITICAL, f"fork/exec {arguments[0]}: {reason}", at_once=True)
         output = result.output.decode("utf-8", "replace")
         if result.timed_out:

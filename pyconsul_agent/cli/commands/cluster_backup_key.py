@@ -6,12 +6,13 @@ import os
 import secrets
 from collections.abc import Sequence
 
-from pyconsul_agent.cli.archives import BACKUP_KEY_FILE_FLAG, create_private_file, read_backup_keys
+from pyconsul_agent.cli.archives import BACKUP_KEY_FILE_FLAG, read_backup_keys
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import DATA_DIR_FLAG, enrollment_request
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
+from pyconsul_agent.env.durable import create_file
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire import backup
 
@@ -34,7 +35,7 @@ def run_rotate_backup(context: Context, arguments: Sequence[str]) -> int:
     new_key = secrets.token_bytes(backup.KEY_BYTES)
     keys = backup.merged_keys([new_key], map(bytes.fromhex, current["PrivateKeys"] or ()), local_keys)
     with fail_on_os_error("Error writing the new key, so nothing was changed: "):
-        create_private_file(path, backup.encode_keys(keys))
+        create_file(path, backup.encode_keys(keys))
     try:
         enrollment_request(context, "PUT", "backup-key", {"Subject": backup.public_key_of(new_key).hex()})
     except APIError as error:

@@ -10,7 +10,7 @@ from pyconsul_agent.cli.certificates import Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.errors import add_path_to_errors
+from pyconsul_agent.env.durable import create_file
 
 NAMES_MAX = 10_000
 SERVER_WARNING = """==> WARNING: Server Certificates grants authority to become a
@@ -107,12 +107,8 @@ def _unused_file_names(prefix: str) -> tuple[str, str]:
 
 def save_new(context: Context, name: str, data: bytes, mode: int) -> None:
     """Create a file without overwriting an existing one. A key is never readable by others, even briefly."""
-    with (
-        fail_on_os_error(),
-        add_path_to_errors(name),
-        os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file,
-    ):
-        file.write(data)
+    with fail_on_os_error():
+        create_file(name, data, mode)
     context.print_line(f"==> Saved {name}")
 
 
