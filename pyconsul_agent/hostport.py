@@ -1,6 +1,8 @@
-"""Formats and parses `host:port` strings, like Go's `net.JoinHostPort` and `net.SplitHostPort`."""
+"""Formats and parses addresses and `host:port` strings, like Go's `net.JoinHostPort` and `net.SplitHostPort`."""
 
 from __future__ import annotations
+
+from ipaddress import IPv4Address, IPv6Address, ip_address
 
 
 def endpoint(host: str, port: int) -> str:
@@ -8,13 +10,37 @@ def endpoint(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def split(text: str, default_port: int) -> tuple[str, str]:
+def split(text: str, default_port: int | str = "") -> tuple[str, str]:
     """Split `host`, `host:port`, `[v6]:port` or a bare IPv6 address into host and port, without validating them."""
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, rest.removeprefix(":") or str(default_port)
     host, _, port = text.partition(":")
     return (host, port) if text.count(":") == 1 else (text, str(default_port))
+
+
+def has_closed_bracket(text: str) -> bool:
+    """Return False if an address starts with a bracket, but is neither `[host]` nor `[host]:port`."""
+    return not text.startswith("[") or text.endswith("]") or "]:" in text
+
+
+def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
+    """Parse an IP address, or return None if `text` is not one."""
+    try:
+        return ip_address(text)
+    except ValueError:
+        return None
+
+
+def is_ip(text: str) -> bool:
+    """Return whether a host is an IP address, and not a name."""
+    return parse_ip(text) is not None
+
+
+def is_loopback(host: str) -> bool:
+    """Return whether a host is `localhost` or a loopback address."""
+    ip = parse_ip(host)
+    return host == "localhost" if ip is None else ip.is_loopback
 
 
 def dialable_host(host: str) -> str:

@@ -24,7 +24,7 @@ from pyconsul_agent.config.secret_files import unavailable_secrets
 from pyconsul_agent.config.validate import ConfigWarning
 from pyconsul_agent.env.base import Env, Files
 from pyconsul_agent.env.platforms import require_unix
-from pyconsul_agent.env.syslog import FACILITIES
+from pyconsul_agent.env.syslog import facility_number
 from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.cluster.backup.backup_s3 import ca_file_problem, check_s3
@@ -58,7 +58,7 @@ def check_options(options: Options, environ: Mapping[str, str]) -> None:
             raise ConfigError(problem)
         cloud_warnings(options)
         check_s3(options)
-        if options.enable_syslog and options.syslog_facility.upper() not in FACILITIES:
+        if options.enable_syslog and facility_number(options.syslog_facility) is None:
             raise ConfigError(f"syslog_facility: invalid syslog facility: {options.syslog_facility}")
 
 

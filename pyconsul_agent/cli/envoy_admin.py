@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.hostport import split
 
 Json = Mapping[str, Any]
 
@@ -35,11 +36,11 @@ class EnvoyAdmin:
     @classmethod
     def from_address(cls, address: str) -> EnvoyAdmin:
         """Parse `host:port`. Raises Failure."""
-        host, _, port = address.rpartition(":")
+        host, port = split(address)
         is_port = port.isascii() and port.isdecimal() and len(port) <= len(str(PORT_MAX)) and 0 < int(port) <= PORT_MAX
         if not is_port or not host or "/" in host:
             raise Failure(f"Invalid Envoy Admin endpoint: {address!r} is not host:port")
-        return cls(host.strip("[]"), int(port))
+        return cls(host, int(port))
 
     def get(self, path: str) -> Json:
         """Return the JSON object at a path. Raises Failure."""

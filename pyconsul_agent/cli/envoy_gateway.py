@@ -11,7 +11,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.structs.proxy_rules import LOOPBACK, STREAM_CHECKS_FIELD, stream_check_id
 from pyconsul_agent.structs.unsupported import Unsupported
 
@@ -119,7 +119,7 @@ def _parse_address(flag: str, text: str) -> dict[str, Any]:
     try:
         return {"Address": text and str(ipaddress.ip_address(text)), "Port": DEFAULT_PORT}
     except ValueError:
-        host, colon, port = text.rpartition(":")
-    if not colon or (port and not (port.isdecimal() and int(port) < 2**16)):
+        host, port = split(text)
+    if ":" not in text or (port and not (port.isdecimal() and int(port) < 2**16)):
         raise ValueError(f'Invalid -{flag}: "{text}" is neither an IP address nor host:port')
-    return {"Address": host.strip("[]"), "Port": int(port or DEFAULT_PORT)}
+    return {"Address": host, "Port": int(port or DEFAULT_PORT)}

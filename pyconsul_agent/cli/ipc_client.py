@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.hostport import split
 from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,
@@ -145,12 +146,12 @@ def _dial(address: str) -> socket.socket:
     try:
         if path.startswith("/"):
             return _dial_unix(path)
-        host, separator, port = address.rpartition(":")
-        if not separator or not port:
+        host, port = split(address)
+        if not port:
             raise DialFailed(f"dial tcp: address {address}: missing port in address")
-        connection = socket.create_connection((host.strip("[]"), int(port)), timeout=DIAL_TIMEOUT_S)
+        connection = socket.create_connection((host, int(port)), timeout=DIAL_TIMEOUT_S)
     except socket.gaierror:
-        raise DialFailed(f"dial tcp: lookup {address.rpartition(':')[0]}: no such host") from None
+        raise DialFailed(f"dial tcp: lookup {split(address)[0]}: no such host") from None
     except TimeoutError:
         raise DialFailed(f"dial tcp {address}: i/o timeout") from None
     except OSError as error:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ipaddress
 import os
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -10,7 +9,7 @@ from pathlib import Path
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
-from pyconsul_agent.hostport import split
+from pyconsul_agent.hostport import is_loopback, split
 
 FILE_NAME = "recovery.token"
 DEFAULT_DATA_DIRS = ("/var/lib/pyconsul", "/data", "/consul/data")
@@ -94,7 +93,4 @@ def _data_dirs(context: Context, api: API) -> Sequence[str]:
 
 def _is_local_agent(api: API) -> bool:
     host, _ = split(api.host.partition("/")[0], 0)
-    try:
-        return bool(api.connection.unix_path) or host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
+    return bool(api.connection.unix_path) or is_loopback(host)

@@ -20,6 +20,7 @@ from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.env.tls import IssuedCertificate
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -195,7 +196,7 @@ class AutoEncrypt:
         except (ConsulError, OSError, TimeoutError) as error:
             reason = str(error) or "i/o timeout"
             self._log.error(
-                "AutoEncrypt.Sign RPC failed", addr=f"{host}:{self._certificate_request.server_port}", error=reason
+                "AutoEncrypt.Sign RPC failed", addr=endpoint(host, self._certificate_request.server_port), error=reason
             )
             return None
 

@@ -6,11 +6,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from ipaddress import IPv4Address, IPv6Address, ip_address, ip_network
+from ipaddress import IPv4Address, IPv6Address, ip_network
 
 from pyconsul_agent import patterns
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import parse_ip
 
 LOOPBACK = "127.0.0.1"
 BRIDGE_NAME_PATTERN = patterns.pattern(
@@ -35,14 +36,6 @@ _NOT_PUBLIC_V6 = tuple(ip_network(text) for text in ("::1/128", "fe80::/10", "fc
 
 `IPv6Address.is_global` differs, and varies between Python versions.
 """
-
-
-def parse_ip(text: str) -> IPv4Address | IPv6Address | None:
-    """Parse an IP address, or return None if `text` is not one."""
-    try:
-        return ip_address(text)
-    except ValueError:
-        return None
 
 
 def is_private(ip: str) -> bool:

@@ -10,9 +10,9 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import Any
 
-from pyconsul_agent.config.addresses import parse_ip
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.certificates import HOST_PATTERN
+from pyconsul_agent.hostport import parse_ip
 from pyconsul_agent.record import Record, replace
 from pyconsul_agent.wire.cloud_join import EXEC_PREFIX, is_cloud_join
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Sequence
 
 from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, HTTPS, SERVER
 
 NAMES_MAX = 32
@@ -34,11 +34,7 @@ def check_https_names(names: Sequence[str], datacenter: str, domain: str) -> Non
 
 
 def _is_address(name: str) -> bool:
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return "%" not in name  # a certificate cannot hold an IPv6 zone
+    return is_ip(name) and "%" not in name  # a certificate cannot hold an IPv6 zone
 
 
 def _matches_role(name: str, datacenter: str, domain: str) -> bool:

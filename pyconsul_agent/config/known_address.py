@@ -10,10 +10,10 @@ from ipaddress import ip_address, ip_network
 
 import msgspec
 
-from pyconsul_agent.config.addresses import LOOPBACK, is_container_bridge, is_private, parse_ip
+from pyconsul_agent.config.addresses import LOOPBACK, is_container_bridge, is_private
 from pyconsul_agent.config.options import KnownAddress, Options
 from pyconsul_agent.env.base import Files, InterfaceAddress
-from pyconsul_agent.hostport import split
+from pyconsul_agent.hostport import is_loopback, parse_ip, split
 
 ADDRESS_FILE = "enrollment.address"
 FILE_BYTES_MAX = 64 * 1024
@@ -48,7 +48,7 @@ def _to_known_address(options: Options, interfaces: Sequence[InterfaceAddress]) 
     """
     ip = options.resolved.advertise
     is_bound = options.resolved.bind == ip
-    if _is_loopback(ip):
+    if is_loopback(ip):
         return KnownAddress(ip=ip, is_bound=True) if is_bound else None
     for own_address in interfaces:
         if own_address.ip == ip:
@@ -102,7 +102,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     """
     assert options.enrolled is not None
     known_address = options.enrolled.address
-    if known_address is not None and not _is_loopback(known_address.ip):
+    if known_address is not None and not is_loopback(known_address.ip):
         if (":" in known_address.ip) != (":" in any_address) and not known_address.is_bound:
             return "", ""
         if address := address_on_known_network(known_address, interfaces):
@@ -117,7 +117,7 @@ def choose_for_enrolled(options: Options, interfaces: Sequence[InterfaceAddress]
     if known_address is not None:
         return known_address.ip, ""
     peers = (*options.enrolled.servers, *options.retry_join, *options.start_join)
-    if any(not _is_loopback(split(peer, 0)[0]) for peer in peers):
+    if any(not is_loopback(split(peer, 0)[0]) for peer in peers):
         return LOOPBACK, "this machine has no address at which its cluster can reach it"
     return "", ""
 
@@ -135,8 +135,3 @@ def _usable_addresses(interfaces: Sequence[InterfaceAddress], reference_ip: str)
         ):
             addresses.append(interface)
     return addresses
-
-
-def _is_loopback(host: str) -> bool:
-    ip = parse_ip(host)
-    return host == "localhost" or (ip is not None and ip.is_loopback)

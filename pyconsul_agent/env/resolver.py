@@ -8,13 +8,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import ipaddress
 import socket
 import threading
 from functools import lru_cache
 
 from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.hostport import parse_ip
 
 PARSED_HOSTS_MAX = 256
 LOOKUPS_MAX = 128
@@ -76,10 +76,8 @@ class RealResolver:
 @lru_cache(maxsize=PARSED_HOSTS_MAX)
 def as_ip_address(host: str) -> str | None:
     """Return the canonical form of an IP address, or None for a host name."""
-    try:
-        return str(ipaddress.ip_address(host))
-    except ValueError:
-        return None
+    ip = parse_ip(host)
+    return None if ip is None else str(ip)
 
 
 def look_up(host: str) -> tuple[list[str], str]:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
-import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.env import package_files
+from pyconsul_agent.env.aws_programs import run_program
 from pyconsul_agent.env.base import Process
-from pyconsul_agent.errors import NetError
 
 OPERATION_TIMEOUT_S = 120.0
 SLOWEST_BYTES_PER_S = 64 * 1024
@@ -45,25 +43,11 @@ class S3Bucket:
         await self._run("delete", OPERATION_TIMEOUT_S, names=names)
 
     async def _run(self, operation: str, timeout_s: float, **arguments: object) -> Any:
-        """Run the helper program. Secrets are passed on stdin, which other users cannot read."""
-        request = {"operation": operation, "settings": self._settings, "arguments": arguments}
-        try:
-            result = await self._process.run(
-                package_files.program_command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
-                timeout_s=timeout_s,
-                output_bytes_max=OUTPUT_BYTES_MAX,
-                environment=dict(self._environ),
-                stdin=json.dumps(request).encode(),
-            )
-        except OSError as error:
-            raise NetError(f"cannot start {sys.executable}: {error.strerror or error}") from None
-        if result.timed_out:
-            raise NetError(f"the S3 request did not finish within {timeout_s:.0f}s: check the network and the store")
-        # Warnings may precede the result.
-        last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]
-        if result.exit_code != 0:
-            raise NetError(last_line or f"the S3 helper process exited with code {result.exit_code}")
-        try:
-            return json.loads(last_line)
-        except ValueError:
-            raise NetError("the S3 helper process printed no result: reinstall the 'aws' extra") from None
+        return await run_program(
+            self._process,
+            package_files.program_command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
+            {"operation": operation, "settings": self._settings, "arguments": arguments},
+            environ=self._environ,
+            timeout_s=timeout_s,
+            output_bytes_max=OUTPUT_BYTES_MAX,
+        )

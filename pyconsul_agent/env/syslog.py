@@ -10,23 +10,15 @@ from pyconsul_agent import patterns
 
 SYSLOG_PATH = "/dev/log"
 SYSLOG_TAG = "consul"
-FACILITIES = {
-    "KERN": 0,
-    "USER": 1,
-    "MAIL": 2,
-    "DAEMON": 3,
-    "AUTH": 4,
-    "SYSLOG": 5,
-    "LPR": 6,
-    "NEWS": 7,
-    "UUCP": 8,
-    "CRON": 9,
-    "AUTHPRIV": 10,
-    "FTP": 11,
-    **{f"LOCAL{number}": 16 + number for number in range(8)},
-}
 _SEVERITY_BY_LEVEL = {"TRACE": 7, "DEBUG": 7, "INFO": 6, "WARN": 4, "ERR": 3, "ERROR": 3}
 _LEVEL_PATTERN = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@level":"(\w+)"')
+
+
+def facility_number(name: str) -> int | None:
+    """Return the number of a facility such as `LOCAL0`, or None if there is no such facility."""
+    from logging.handlers import SysLogHandler  # only for its table: the handler would block when syslog stalls
+
+    return SysLogHandler.facility_names.get(name.lower())
 
 
 class SyslogSink:
@@ -38,10 +30,10 @@ class SyslogSink:
     """
 
     def __init__(self, facility: str, *, path: str = SYSLOG_PATH) -> None:
-        if facility.upper() not in FACILITIES:
+        if (number := facility_number(facility)) is None:
             raise ValueError(f"invalid syslog facility: {facility}")
         self.lost = 0
-        self._facility = FACILITIES[facility.upper()]
+        self._facility = number
         self._path = path
         self._socket: socket.socket | None = None
         self._connect()

@@ -8,6 +8,7 @@ from typing import Any
 from pyconsul_agent.api.connect.routes import LocalService, Upstream
 from pyconsul_agent.api.connect.sockets import Address, format_address
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import split
 from pyconsul_agent.record import Record
 
 LOOPBACK = "127.0.0.1"
@@ -127,10 +128,10 @@ def _parse_upstream_flag(text: str, datacenter: str) -> Listener:
 
 def host_and_port(name: str, text: str, default_host: str) -> tuple[str, int]:
     """Parse `host:port` or `:port`. Raises ConfigError with a message that starts with `name`."""
-    host, colon, port = text.rpartition(":")
-    if not colon or "/" in host:
+    host, port = split(text)
+    if not port or "/" in host:
         raise ConfigError(f'{name} must be host:port or :port, not "{text}"')
-    return host.strip("[]") or default_host, _parse_number(f"{name}: a port", port, PORT_MAX)
+    return host or default_host, _parse_number(f"{name}: a port", port, PORT_MAX)
 
 
 def _parse_timeout_s(config: Mapping[str, Any], key: str, default_ms: int) -> float:

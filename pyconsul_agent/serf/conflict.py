@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.serf.admission import same_identity
 from pyconsul_agent.serf.effects import NameLost, QueryAnswered, QueryFinished, SerfEffect
@@ -59,15 +60,15 @@ class NameConflicts:
         """Handle `other_node` claiming the name of `existing`."""
         if existing.name == self._name:
             text = "Node name conflicts with another node. Names must be unique!"
-            address = f"{other_node.address}:{other_node.port}"
+            address = endpoint(other_node.address, other_node.port)
             self._emit(log_line(LogLevel.ERROR, text, node=other_node.name, address=address))
             if not same_identity(existing.meta, other_node.meta):  # otherwise it is this node at a previous address
                 self.taken_by = other_node.endpoint
             self._start_name_vote(existing, now)
         else:
             pairs = {
-                "existing": f"{existing.address}:{existing.port}",
-                "other": f"{other_node.address}:{other_node.port}",
+                "existing": endpoint(existing.address, existing.port),
+                "other": endpoint(other_node.address, other_node.port),
             }
             self._emit(
                 log_line(LogLevel.WARN, "Name conflict: two nodes claim the same name", node=other_node.name, **pairs)

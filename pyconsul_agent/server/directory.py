@@ -11,7 +11,7 @@ from pyconsul_agent.capabilities import (
     server_has,
 )
 from pyconsul_agent.errors import DialError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo, parse_server
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
@@ -94,10 +94,10 @@ class ServerDirectory:
             # has not stored what this peer acknowledged.
             info = next((info for info in matches if rpc_address(info) == server.address), matches[0])
             return info.address, info.port
-        host, _, port = server.address.rpartition(":")
+        host, port = split(server.address)
         if not (port.isascii() and port.isdigit()):
             raise DialError(f"raft address of {server.id} has no port: {server.address}")
-        return host.strip("[]"), int(port)
+        return host, int(port)
 
     def is_at_address(self, server_id: str, host: str, port: int) -> bool:
         """Return whether the server with that raft ID was last seen alive at this address."""

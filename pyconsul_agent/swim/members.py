@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.record import replace
 from pyconsul_agent.swim.awareness import Awareness
@@ -331,8 +332,8 @@ class Membership:
                 LogLevel.ERROR,
                 "Conflicting address for node",
                 node=existing.name,
-                mine=f"{existing.address}:{existing.port}",
-                theirs=f"{claim.address}:{claim.port}",
+                mine=endpoint(existing.address, existing.port),
+                theirs=endpoint(claim.address, claim.port),
                 old_state=int(existing.state),
             )
         )

@@ -14,6 +14,7 @@ from pyconsul_agent.env.base import Datagrams, Net, Resolver, open_stream
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.hostport import split
 from pyconsul_agent.telemetry.registry import Key
 
 QUEUE_MAX = 4096
@@ -81,8 +82,7 @@ class StatsdSink:
     ) -> None:
         self.dropped = 0
         self._logged_drops = 0
-        host, _, port = address.rpartition(":")
-        self._host = host.strip("[]")
+        self._host, port = split(address)
         self._port = int(port)
         self._render = render
         self._net = net

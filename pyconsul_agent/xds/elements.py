@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import ipaddress
 import re
 
 from pyconsul_agent import patterns
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
 from pyconsul_agent.structs.intention import IntentionHTTPHeaderPermission, IntentionHTTPPermission
@@ -24,15 +24,6 @@ _PERCENT_PATTERN = patterns.pattern(r"%(?:%|[A-Z][A-Z0-9_]{2,}(?:\([^)]*\))?(?::
 def ads_config_source(settings: Settings) -> Document:
     """Return the ADS config source for a proxy's endpoints and routes."""
     return {**ADS_SOURCE, "initial_fetch_timeout": settings.ms_as_ns("xds_fetch_timeout_ms")}
-
-
-def is_ip(host: str) -> bool:
-    """Return True if the host is an IP address, which Envoy can use without DNS."""
-    try:
-        ipaddress.ip_address(host)
-    except ValueError:
-        return False
-    return True
 
 
 def address(host: str, port: int, *, by_name: bool = False) -> Document:

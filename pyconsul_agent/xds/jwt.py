@@ -17,6 +17,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry, LocalJWKS, RemoteJWKS
@@ -273,12 +274,12 @@ def _jwks_cluster(name: str, remote: RemoteJWKS) -> Document:
     discovery_type = options.discovery_type or "STRICT_DNS"
     if discovery_type not in JWKS_DISCOVERY_TYPES:
         raise ValueError(f"{Unsupported.JWT_KEY_SERVER.refusal(f'DiscoveryType {discovery_type}')}; use STRICT_DNS")
-    if discovery_type == "STATIC" and not elements.is_ip(url.hostname):
+    if discovery_type == "STATIC" and not is_ip(url.hostname):
         raise ValueError("DiscoveryType STATIC needs an IP address in the URI")
     address = elements.address(url.hostname, url.port or DEFAULT_PORTS[url.scheme], by_name=True)
     return {
         "name": name,
-        "type": "STATIC" if elements.is_ip(url.hostname) else discovery_type,
+        "type": "STATIC" if is_ip(url.hostname) else discovery_type,
         "dns_lookup_family": "V4_PREFERRED",
         "connect_timeout": _duration_ns("ConnectTimeout", options.connect_timeout) or elements.CONNECT_TIMEOUT_NS,
         "load_assignment": elements.single_endpoint_assignment(name, address),
@@ -292,7 +293,7 @@ def _tls(host: str, options: JWKSCluster) -> Document:
     compat: Consul 1.16 sends no SNI, and accepts a certificate from the trusted CA for any name.
     """
     context: Document = {"tls_params": {"tls_maximum_protocol_version": "TLSv1_3"}}
-    is_ip_address = elements.is_ip(host)
+    is_ip_address = is_ip(host)
     if options.tls_certificates is not None:
         name = {"san_type": "IP_ADDRESS" if is_ip_address else "DNS", "matcher": {"exact": host}}
         source = next(_trusted_ca(options), None)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.record import Record
 from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.config_routing import LoadBalancer
@@ -100,7 +101,7 @@ def cluster_and_endpoints(
     }
     if target.address:
         address = elements.address(target.address, external_service.configured.port, by_name=True)
-        if elements.is_ip(target.address):
+        if is_ip(target.address):
             return {
                 **cluster,
                 "type": "STATIC",
@@ -109,7 +110,7 @@ def cluster_and_endpoints(
         row = {"endpoint": {"address": address}, "health_status": "HEALTHY"}
         return {**cluster, **_dns_cluster_fields(name, [row], settings, report)}, None
     rows = _endpoints(external_service, target.subset, report)
-    if all(elements.is_ip(_host(row)) for row in rows):
+    if all(is_ip(_host(row)) for row in rows):
         assignment = {"cluster_name": name, "endpoints": [{"lb_endpoints": rows}]}
         return {**cluster, **clusters.eds_fields(settings)}, assignment
     return {**cluster, **_dns_cluster_fields(name, rows, settings, report)}, None
@@ -140,7 +141,7 @@ def _dns_cluster_fields(
     if not is_strict:
         if len(rows) > 1:
             report(f"{name}: only one instance with a host name is used, unless envoy_dns_discovery_type is strict_dns")
-        rows = [min(rows, key=lambda row: (row["health_status"] != "HEALTHY", elements.is_ip(_host(row))))]
+        rows = [min(rows, key=lambda row: (row["health_status"] != "HEALTHY", is_ip(_host(row))))]
     return {
         "type": "STRICT_DNS" if is_strict else "LOGICAL_DNS",
         "dns_lookup_family": "V4_PREFERRED",
@@ -152,7 +153,7 @@ def _tls(link: GatewayService) -> Document | None:
     """Return a linked service's TLS socket, using files on the gateway's host. `SNI` must match its certificate."""
     if not link.ca_file:
         return None
-    kinds = ("IP_ADDRESS",) if elements.is_ip(link.sni) else ("DNS", "URI") if link.sni else ()
+    kinds = ("IP_ADDRESS",) if is_ip(link.sni) else ("DNS", "URI") if link.sni else ()
     names = [{"san_type": kind, "matcher": {"exact": link.sni}} for kind in kinds]
     pair = {"certificate_chain": {"filename": link.cert_file}, "private_key": {"filename": link.key_file}}
     context = {

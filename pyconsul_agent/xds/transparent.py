@@ -9,6 +9,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY
@@ -107,10 +108,7 @@ class OutboundListener:
                 self._http_protocols.setdefault(port, egress_target.protocol)
                 continue
             match: Document
-            if elements.is_ip(address):
-                match = {"prefix_ranges": _prefix_ranges([address])}
-            else:
-                match = {"server_names": [address]}
+            match = {"prefix_ranges": _prefix_ranges([address])} if is_ip(address) else {"server_names": [address]}
             forward = listeners.tcp_filter(self._service, f"upstream.{name}", name)
             self._port_chains.append({"filter_chain_match": {**match, "destination_port": port}, "filters": [forward]})
 
@@ -171,7 +169,7 @@ class OutboundListener:
 
 def _normalize_ip(address: str) -> str:
     """Return an IP address in its canonical form, or an empty string for anything that Envoy cannot match."""
-    if not elements.is_ip(address) or "%" in address:
+    if not is_ip(address) or "%" in address:
         return ""
     return str(ipaddress.ip_address(address))
 

@@ -34,6 +34,7 @@ from pyconsul_agent.env.supervisor import is_cancelling
 from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import UnknownToken
+from pyconsul_agent.hostport import split
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.structs.base import Duration, seconds
@@ -191,13 +192,13 @@ def output_limit(check: CheckType, agent_limit: int) -> int:
 
 def split_address(target: str) -> tuple[str, int]:
     """Split `host:port` or `[v6]:port`. The port may be a name. Raises ValueError with Go's error message."""
-    host, colon, port = target.rpartition(":")
-    if not colon:
+    host, port = split(target)
+    if ":" not in target:
         raise ValueError(f"address {target}: missing port in address")
     port = resolve_port(port)
     if not port.isdecimal() or not 0 <= int(port) <= 65535:
         raise ValueError(f"address {port}: invalid port")
-    return host.removeprefix("[").removesuffix("]") or "127.0.0.1", int(port)
+    return host or "127.0.0.1", int(port)
 
 
 async def tls_for_check(

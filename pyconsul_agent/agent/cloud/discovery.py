@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from pyconsul_agent.agent.cloud.settings import AWS_CHOICES, Settings, effective_choice, parse_settings
 from pyconsul_agent.env import package_files
+from pyconsul_agent.env.aws_programs import run_program
 from pyconsul_agent.env.base import Process
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.timeouts import timeout
@@ -68,18 +67,12 @@ class Discovery:
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
     """Look up addresses for the `aws` provider by running `env.aws_lookup`. Secrets are passed on standard input."""
-    request_json = json.dumps({**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}}).encode()
-    try:
-        result = await process.run(
-            package_files.program_command(package_files.AWS_LOOKUP),
-            timeout_s=LOOKUP_TIMEOUT_S,
-            output_bytes_max=OUTPUT_BYTES_MAX,
-            environment=dict(environ),
-            stdin=request_json,
-        )
-    except OSError as error:
-        raise NetError(f"{sys.executable}: {error.strerror or error}") from None
-    last_line = result.output.decode(errors="replace").strip().rpartition("\n")[2]  # any warnings precede the last line
-    if result.exit_code != 0:
-        raise NetError(last_line or f"the lookup exited with code {result.exit_code}")
-    return list(json.loads(last_line))
+    addresses = await run_program(
+        process,
+        package_files.program_command(package_files.AWS_LOOKUP),
+        {**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}},
+        environ=environ,
+        timeout_s=LOOKUP_TIMEOUT_S,
+        output_bytes_max=OUTPUT_BYTES_MAX,
+    )
+    return list(addresses)

@@ -11,6 +11,7 @@ import ipaddress
 from collections.abc import Mapping
 
 from pyconsul_agent.agent.outgoing.url import DEFAULT_PORTS, URL, parse
+from pyconsul_agent.hostport import is_loopback
 
 SOCKS_SCHEMES = ("socks5", "socks5h")
 """With both schemes the proxy resolves the host name, as in Go."""
@@ -29,7 +30,7 @@ class Proxies:
     def for_url(self, url: URL) -> URL | None:
         """Return the proxy for a URL, or None for a direct connection. Raises BadURL for an unusable proxy."""
         proxy = self._proxies[url.scheme]
-        if not proxy or url.host == "localhost" or _is_loopback(url.host):
+        if not proxy or is_loopback(url.host):
             return None
         if any(_matches_no_proxy(entry, url.host, url.port) for entry in self._no_proxy):
             return None
@@ -38,13 +39,6 @@ class Proxies:
 
 def _get_variable(environ: Mapping[str, str], name: str) -> str:
     return environ.get(name) or environ.get(name.lower()) or ""
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _matches_no_proxy(entry: str, host: str, port: int) -> bool:

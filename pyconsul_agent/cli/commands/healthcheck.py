@@ -14,6 +14,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
+from pyconsul_agent.hostport import split
 
 DEFAULT_ADDRESS = "127.0.0.1:8500"
 PROBE_TIMEOUT_S = 2.0
@@ -32,8 +33,8 @@ def fetch_status_line(address: str, timeout_s: float) -> str:
         family = socket.AF_UNIX
         socket_address = address.removeprefix("unix://")
     else:
-        host, _, port = address.removeprefix("http://").removeprefix("https://").rstrip("/").rpartition(":")
-        name = host.strip("[]") or "127.0.0.1"
+        host, port = split(address.removeprefix("http://").removeprefix("https://").rstrip("/"))
+        name = host or "127.0.0.1"
         family, *_, socket_address = socket.getaddrinfo(name, int(port), type=socket.SOCK_STREAM)[0]
     with socket.socket(family, socket.SOCK_STREAM) as stream:
         stream.settimeout(timeout_s)

@@ -14,6 +14,7 @@ from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, format_os_error
+from pyconsul_agent.hostport import split
 from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.structs.recovery import DataCopy
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
@@ -200,7 +201,7 @@ def describe_extent(data_copy: DataCopy) -> str:
 
 
 def _is_address(text: str) -> bool:
-    host, _, port = text.rpartition(":")
+    host, port = split(text)
     return bool(host) and port.isdecimal() and 0 < int(port) < 1 << 16
 
 

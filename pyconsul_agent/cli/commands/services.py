@@ -14,6 +14,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation, target_node
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.hostport import has_closed_bracket, split
 from pyconsul_agent.record import fields, is_record
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
@@ -66,15 +67,10 @@ def _from_flags(context: Context) -> Body:
 
 def _parse_address(text: str) -> Body:
     """Parse `host`, `host:port` or `[v6]:port`. Raises ValueError."""
-    if text.startswith("["):
-        host, bracket, rest = text[1:].partition("]")
-        if not bracket or (rest and not rest.startswith(":")):
-            raise ValueError(f"address {text}: missing ']' in address")
-        return {"Address": host, "Port": parse_int(rest[1:]) if rest else 0}
-    host, colon, port = text.rpartition(":")
-    if not colon or ":" in host:
-        return {"Address": text}
-    return {"Address": host, "Port": parse_int(port)}
+    if not has_closed_bracket(text):
+        raise ValueError(f"address {text}: missing ']' in address")
+    host, port = split(text, 0)
+    return {"Address": host} if host == text else {"Address": host, "Port": parse_int(port)}
 
 
 def _registrations_from_files(context: Context, files: Sequence[str]) -> list[tuple[Body, str | None]]:

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.record import Record
 from pyconsul_agent.telemetry.log_limits import OnceLog
 
@@ -36,7 +37,7 @@ class RecursorHealth:
         """Record a usable response."""
         failures = self._failures.pop(recursor, None)
         if failures is not None and failures.count >= FAILURE_THRESHOLD:
-            self._log.info("recursor is responding again", recursor=_format_address(recursor))
+            self._log.info("recursor is responding again", recursor=endpoint(*recursor))
 
     def record_failure(self, recursor: Address, error: str) -> None:
         """Record a failure of the recursor itself, as opposed to a failure to resolve one name."""
@@ -46,7 +47,7 @@ class RecursorHealth:
 
     def log_failure(self, recursor: Address, error: str) -> None:
         """Log a failure, once per recursor and error while it keeps repeating."""
-        self._warnings.emit((_format_address(recursor), error), recursor=_format_address(recursor), error=error)
+        self._warnings.emit((endpoint(*recursor), error), recursor=endpoint(*recursor), error=error)
 
     def failing(self, recursors: Iterable[Address]) -> dict[str, str]:
         """Return the last errors of those recursors that have recently failed several times in a row."""
@@ -56,10 +57,5 @@ class RecursorHealth:
             if failures is None or failures.count < FAILURE_THRESHOLD:
                 continue
             if self._now() - failures.last_at < FAILURE_TTL_S:
-                errors_by_address[_format_address(recursor)] = failures.error
+                errors_by_address[endpoint(*recursor)] = failures.error
         return errors_by_address
-
-
-def _format_address(recursor: Address) -> str:
-    host, port = recursor
-    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

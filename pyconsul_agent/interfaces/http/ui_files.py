@@ -16,12 +16,12 @@ from functools import cache
 from hashlib import sha256
 from typing import TYPE_CHECKING
 from urllib.parse import quote
+from wsgiref.handlers import format_date_time
 
 from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.http.server.compression import accepts_gzip
 from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.record import Record
-from pyconsul_agent.wire.go.gotime import format_http_time
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -88,7 +88,7 @@ class UIFiles:
             try:
                 path = (folder / file_name).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
-                last_modified = format_http_time(path.stat().st_mtime)
+                last_modified = format_date_time(path.stat().st_mtime)
             except (OSError, ValueError):  # a missing file, a directory, or an invalid file name
                 continue
             if body is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.errors import NetError
+from pyconsul_agent.hostport import has_closed_bracket, split
 from pyconsul_agent.record import Record
 
 PORT_MAX = 65535
@@ -32,21 +33,12 @@ def parse_join_address(text: str, default_port: int) -> JoinTarget:
 
 
 def _split_host_port(text: str, default_port: int) -> tuple[str, int]:
-    if text.startswith("["):
-        host, bracket, tail = text[1:].partition("]")
-        if not bracket or (tail and not tail.startswith(":")):
-            raise NetError(f"address {text}: malformed IPv6 address")
-        return host, _port(text, tail[1:]) if tail else default_port
-    if text.count(":") != 1:  # no port, or a bare IPv6 address
-        return text, default_port
-    host, _, port = text.partition(":")
-    return host, _port(text, port)
-
-
-def _port(text: str, port: str) -> int:
+    if not has_closed_bracket(text):
+        raise NetError(f"address {text}: malformed IPv6 address")
+    host, port = split(text, default_port)
     if not (port.isascii() and port.isdigit() and len(port) <= 5 and 0 < int(port) <= PORT_MAX):
         raise NetError(f"address {text}: invalid port")
-    return int(port)
+    return host, int(port)
 
 
 def errors_text(errors: Sequence[str]) -> str:

@@ -22,6 +22,7 @@ from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.tasks import TaskOwner, run_until_first_done
 from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout, StorageError
+from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.raft.types import Request
 from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
@@ -286,7 +287,7 @@ class Peers:
                 self.dial_errors.pop(server.id, None)
             return True
         self._mismatched_peers.add(server.id)
-        error = WrongServer(f"a different server is listening at {host}:{port}")
+        error = WrongServer(f"a different server is listening at {endpoint(host, port)}")
         self.dial_errors[server.id] = str(error)
         raise error
 

@@ -62,7 +62,7 @@ class ServerAddress(NamedTuple):
     datacenter: str = ""
 
     def __str__(self) -> str:
-        return f"{self.name} ({self.host}:{self.port})"
+        return f"{self.name} ({endpoint(self.host, self.port)})"
 
 
 class RPCPool:

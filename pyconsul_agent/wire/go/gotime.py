@@ -65,13 +65,3 @@ def parse_time(text: str) -> GoTime:
     offset = (int(hours or 0) * 60 + int(minutes or 0)) * (-1 if sign == "-" else 1)
     nanoseconds = int((fraction or "0")[:9].ljust(9, "0"))
     return GoTime(int((timestamp - _EPOCH).total_seconds()) - offset * 60, nanoseconds, offset if sign else -1)
-
-
-def format_http_time(unix_seconds: float) -> str:
-    """Format a time for an HTTP header, in any locale. The standard modules that do this are slow to import.
-
-    >>> format_http_time(784111777.9)
-    'Sun, 06 Nov 1994 08:49:37 GMT'
-    """
-    weekday, month, day, clock, year = (_EPOCH + datetime.timedelta(seconds=int(unix_seconds))).ctime().split()
-    return f"{weekday}, {day:0>2} {month} {year} {clock} GMT"

@@ -98,9 +98,7 @@ def re2_syntax_error(text: str) -> str | None:
 
     Unlike `compile_regexp`, this accepts what only Go refuses, and any size. Very long expressions are not checked.
     """
-    try:
-        import re2
-    except ModuleNotFoundError:
+    if (re2 := _import_re2()) is None:
         return NO_RE2
     if len(text) > CHARACTERS_MAX:
         return None
@@ -117,6 +115,15 @@ def re2_syntax_error(text: str) -> str | None:
     return None
 
 
+def _import_re2() -> Any:
+    """Return the module, or None on a platform for which it has no wheel."""
+    try:
+        import re2
+    except ModuleNotFoundError:
+        return None
+    return re2
+
+
 _SURROGATE_PATTERN = patterns.pattern("[\ud800-\udfff]")
 
 
@@ -129,10 +136,8 @@ def _encode_utf8(text: str) -> bytes:
 
 
 def _compile(text: str, size: int, width: int, captures_groups: bool) -> Regexp:
-    try:
-        import re2
-    except ModuleNotFoundError:
-        raise BadRegexp(NO_RE2) from None
+    if (re2 := _import_re2()) is None:
+        raise BadRegexp(NO_RE2)
     if surrogate_match := _SURROGATE_PATTERN.search(text):
         raise BadRegexp(f"error parsing regexp: invalid UTF-8: `{text[surrogate_match.start() :]}`")
     if size > SIZE_MAX:

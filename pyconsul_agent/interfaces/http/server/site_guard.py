@@ -9,9 +9,9 @@ Such a page can add most headers to its requests, and in some browsers it can re
 
 from __future__ import annotations
 
-import ipaddress
 from collections.abc import Mapping, Sequence
 
+from pyconsul_agent.hostport import is_ip
 from pyconsul_agent.record import Record
 
 ANY_HOST = "*"
@@ -136,10 +136,4 @@ def _split_host(host: str) -> tuple[str, str]:
 
 
 def _is_address_or_undotted(name: str) -> bool:
-    if "." not in name:
-        return True
-    try:
-        ipaddress.ip_address(name.strip("[]"))
-    except ValueError:
-        return False
-    return True
+    return "." not in name or is_ip(name.strip("[]"))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from wsgiref.handlers import format_date_time
 
 from pyconsul_agent.env.base import Clock, KeptSockets, Listener, Net
 from pyconsul_agent.env.deadlines import Deadlines
@@ -29,7 +30,6 @@ from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
-from pyconsul_agent.wire.go.gotime import format_http_time
 
 UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600
@@ -249,5 +249,5 @@ class HTTPServer:
         """Return the value of the Date header, which is formatted once a second."""
         second = self._clock.wall_ns() // 1_000_000_000
         if second != self._cached_date[0]:
-            self._cached_date = (second, format_http_time(second).encode())
+            self._cached_date = (second, format_date_time(second).encode())
         return self._cached_date[1]
