@@ -39,7 +39,24 @@ DIFFERENCES = {
     "key set has an unknown kind of key too": "web",
     "exp in capitals": "web",
     "key in PKCS #1": "web",
-}
+    # PyJWT accepts these malformed tokens if their signature is valid, and refuses these unusual ones.
+    **dict.fromkeys(
+        (
+            "token with padding", "header with a name twice", "header with NaN", "header after a byte order mark",
+            "header in UTF-16",
+        ),
+        "web",
+    ),
+    **dict.fromkeys(
+        (
+            "token with other unused bits", "token as flat JSON", "token as JSON with a header",
+            "token as JSON with one signature", "header {'kid': None}", "header {'crit': []}",
+            "header {'crit': ['b64'], 'b64': False}", "header with bytes that are no UTF-8", "ES384 by p256",
+            "ES256 by p224", "key set has a line end in a number",
+        ),
+        "refused",
+    ),
+}  # fmt: skip
 
 
 class Clock:
