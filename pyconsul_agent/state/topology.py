@@ -10,6 +10,7 @@ from pyconsul_agent.state import config_entry, health, intention, virtual_ip
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.gateway import CONNECT_PROXY, CONSUL_SERVICE, GATEWAY_SERVICES, MESH_TOPOLOGY, gateway_prefix
+from pyconsul_agent.state.intention_rules import precedence_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
@@ -24,7 +25,7 @@ from pyconsul_agent.structs.config_kinds import (
     WILDCARD,
 )
 from pyconsul_agent.structs.health import CheckServiceNode
-from pyconsul_agent.structs.intention import IntentionDecisionSummary, local_sources
+from pyconsul_agent.structs.intention import Intention, IntentionDecisionSummary, local_sources
 from pyconsul_agent.structs.topology import ServiceTopology
 
 WATCHED_TABLES = (
@@ -62,10 +63,8 @@ class MeshView:
         for table in (*tables, virtual_ip.TABLE):
             watch.table(table)
         self.index = store.index(*tables, virtual_ip.TABLE, intention.MIGRATION_INDEX)
-        self._intentions = {
-            (row.source_name.lower(), row.destination_name.lower()): row
-            for row in local_sources(intention.list_all(store, watch)[1])
-        }
+        intention.index_of_all(store, watch)
+        self._intentions_by_destination: dict[str, dict[str, Intention]] = {}
         self._proxies = [row.service.proxy for row in store.tables.services.lookup("kind", CONNECT_PROXY.encode())]
 
     def topology_of(self, name: str, kind: str, shows: Callable[[str], bool] = lambda name: True) -> ServiceTopology:
@@ -158,7 +157,7 @@ class MeshView:
     def _intention_decision(self, source: str, destination: str) -> IntentionDecisionSummary:
         keys_by_precedence = [(a, b) for b in (destination.lower(), WILDCARD) for a in (source.lower(), WILDCARD)]
         for pair in keys_by_precedence:
-            if (row := self._intentions.get(pair)) is not None:
+            if (row := self._intentions_to(pair[1]).get(pair[0])) is not None:
                 return IntentionDecisionSummary(
                     default_allow=self._default_allow,
                     allowed=row.action == "allow" and not row.permissions,
@@ -167,6 +166,13 @@ class MeshView:
                     has_exact=WILDCARD not in pair,
                 )
         return IntentionDecisionSummary(default_allow=self._default_allow, allowed=self._default_allow)
+
+    def _intentions_to(self, destination: str) -> dict[str, Intention]:
+        """Return the intentions that name this destination, by their lowercase source."""
+        if destination not in self._intentions_by_destination:
+            rows = sorted(intention.to_destination(self._store.tables, destination), key=precedence_key)
+            self._intentions_by_destination[destination] = {row.source_name.lower(): row for row in local_sources(rows)}
+        return self._intentions_by_destination[destination]
 
     def _upstream_targets(self, upstream: str) -> list[str]:
         """Return the services in this datacenter that traffic to an upstream ultimately reaches.
