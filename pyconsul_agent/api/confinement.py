@@ -8,13 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from pyconsul_agent.errors import ConsulError
 
 
-@dataclass(frozen=True, slots=True)
-class _Confinement:
+class _Confinement(NamedTuple):
     inherited_address: str
     """The value of CONSUL_HTTP_ADDR before the test."""
     permitted_urls: set[str]

@@ -3,7 +3,3 @@
 Start with `process.run`, then `compose`, which starts and stops the components that `factories` creates. Features that
 span several components also live here: `reload`, `findings` and `enrollment`.
 """
-
-from pyconsul_agent.app.process import run
-
-__all__ = ["run"]

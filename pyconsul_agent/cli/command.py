@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, BinaryIO, TextIO
+from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TextIO
 
 from pyconsul_agent import patterns
 from pyconsul_agent.cli.failures import Failure, LastRequestState
@@ -17,8 +17,7 @@ if TYPE_CHECKING:
 JOIN_TOKEN_PATTERN = patterns.pattern(r"(PYC1-(?:server|client)-)[a-z2-7]+")
 
 
-@dataclass(frozen=True, slots=True)
-class FlagGroup:
+class FlagGroup(NamedTuple):
     """Flags that several commands share. The reference lists them under `name`."""
 
     name: str
@@ -177,8 +176,7 @@ class Context:
         return build_api(self.values, self.environ, self.err, self.contact)
 
 
-@dataclass(frozen=True, slots=True)
-class Command:
+class Command(NamedTuple):
     """A CLI command, which accepts its own `flags` and those of the groups in `shared_flags`.
 
     `usage_line` names the program `consul`. The help substitutes the name that the program was invoked with.

@@ -7,13 +7,12 @@ one-line descriptions, and a command's module is imported when the command runs.
 from __future__ import annotations
 
 import importlib
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from pyconsul_agent.cli.command import Command
 
 
-@dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(NamedTuple):
     """An entry in the command table.
 
     For a command, `target` is `module:NAME` under `cli.commands`. A command group has an empty `target`, and provides

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 from collections.abc import Iterator
 
 PREVIEW_CHARACTERS = 60
@@ -34,6 +33,8 @@ def preview(value: bytes) -> str:
 
 def diff_lines(old_value: bytes, new_value: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
+    import difflib
+
     if old_value == new_value:
         return
     old_text = _text_or_none(old_value)

@@ -8,8 +8,7 @@ dropped. A single `-` is an argument. If a flag is repeated, the last value wins
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
@@ -17,8 +16,7 @@ Kind = Literal["bool", "string", "int", "uint", "duration", "strings", "pairs"]
 Value = bool | int | str | list[str] | dict[str, str]
 
 
-@dataclass(frozen=True, slots=True)
-class Flag:
+class Flag(NamedTuple):
     """A command-line flag.
 
     `shown` names its value in the usage text. `hidden` flags (old spellings) are accepted but not listed. `store` is

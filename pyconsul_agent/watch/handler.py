@@ -12,13 +12,13 @@ from typing import Any
 
 from pyconsul_agent.record import Record
 from pyconsul_agent.watch.plan import InvalidWatchError, WatchUpdate
+from pyconsul_agent.watch.shell import shell_arguments
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 HANDLER_KEYS = ("handler", "args", "handler_type", "http_handler_config")
 """The keys in a watch definition that configure its handler. They are passed to `plan.parse` as `exempt`."""
 INDEX_VARIABLE = "CONSUL_INDEX"
 INDEX_HEADER = "X-Consul-Index"
-SHELL = "/bin/sh"
 HTTP_TIMEOUT_S = 10.0
 OUTPUT_BYTES_MAX = 4096
 """The maximum amount of a handler's output that an agent logs."""
@@ -38,11 +38,6 @@ class HTTP(Record):
     headers: tuple[tuple[str, str], ...] = ()
     timeout_s: float = HTTP_TIMEOUT_S
     skip_verify: bool = False
-
-
-def shell_arguments(text: str, environ: Mapping[str, str]) -> tuple[str, ...]:
-    """Return the arguments that run a command string in the user's shell."""
-    return (environ.get("SHELL") or SHELL, "-c", text)
 
 
 def environment(environ: Mapping[str, str], index: int) -> dict[str, str]:

@@ -279,7 +279,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     # The agent re-enables garbage collection.
     gc.disable()
     try:
-        exit_code = importlib.import_module("pyconsul_agent.app").run(options, env, reread=read)
+        exit_code = importlib.import_module("pyconsul_agent.app.process").run(options, env, reread=read)
     finally:
         gc.enable()
     assert isinstance(exit_code, int)

@@ -15,12 +15,11 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation, target_node
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.hostport import has_closed_bracket, split
-from pyconsul_agent.record import fields, is_record
-from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
 
 if TYPE_CHECKING:
     from pyconsul_agent.config.options import Options
+    from pyconsul_agent.structs.catalog import ServiceDefinition
 
 Body = dict[str, Any]
 
@@ -112,11 +111,15 @@ def to_request_body(definition: ServiceDefinition) -> Body:
 
 def _non_default_fields(value: Any) -> Body:
     """Return the fields of a struct that differ from their defaults."""
+    from pyconsul_agent.record import fields
+
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
     return {name: item for name, item, default in rows if item != default}
 
 
 def _to_request_body(value: Any) -> Any:
+    from pyconsul_agent.record import is_record
+
     if is_record(value):
         value = _non_default_fields(value)
     if isinstance(value, tuple):

@@ -11,7 +11,6 @@ from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.wire.go.documents import detect_language, read
 from pyconsul_agent.wire.go.gotypes import quote
 
 Grants = dict[str, list[Row]]
@@ -93,6 +92,8 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
 
     `name_flag` selects one by name, with the variables from -var. `file_flag` names a file that defines more.
     """
+    from pyconsul_agent.wire.go.documents import detect_language, read
+
     rows = []
     if name := context.text(name_flag):
         if invalid_vars := [text for text in context.flag_values("var") if ":" not in text]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.acl.translate import translate
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, read_nonempty_input
@@ -32,6 +31,8 @@ def rules_of_token(context: Context, name: str, error_prefix: str) -> str:
 
 def translate_legacy_rules(rules: str, error_prefix: str) -> str:
     """Translate legacy rules into policy rules."""
+    from pyconsul_agent.acl.translate import translate
+
     with fail_on_error(f"{error_prefix}Failed to parse rules", DecodeError):
         return translate(rules)
 

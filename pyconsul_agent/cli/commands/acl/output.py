@@ -5,17 +5,16 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Callable, Iterable, Sequence
+from typing import NamedTuple
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import Row
-from pyconsul_agent.record import Record
-from pyconsul_agent.wire.go import gojson
 
 _ZERO_VALUES = {"Datacenters": None, "Config": None, "Hash": None, "Local": False}
 _TIMESTAMP_PATTERN = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
 
 
-class Layout(Record):
+class Layout(NamedTuple):
     """The output format of one kind of object.
 
     `fields` lists the JSON fields; one ending in `?` is omitted when empty. `text` receives a row and the -meta flag.
@@ -51,6 +50,8 @@ class Layout(Record):
 
 def json_text(value: object, indent_width: int = 4) -> str:
     """Return indented JSON, formatted as Go does."""
+    from pyconsul_agent.wire.go import gojson
+
     text = gojson.indent(gojson.dump(value)).decode().rstrip("\n")
     return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * indent_width), text)
 

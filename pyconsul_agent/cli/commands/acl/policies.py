@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.api.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET_FLAG, rules_of_token, translate_legacy_rules
@@ -60,6 +59,8 @@ LIST_LAYOUT = Layout("ID Name Description Datacenters Hash CreateIndex ModifyInd
 
 def _show(context: Context, policy: Row) -> None:
     """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
+    from pyconsul_agent.acl.review import lint_policy
+
     DETAIL_LAYOUT.show(context, policy)
     try:
         warnings = lint_policy(policy["Rules"], is_stored=True)
