@@ -16,7 +16,9 @@ from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.base import Clock, Resolver
 from pyconsul_agent.env.certificates import request_certificate
 from pyconsul_agent.env.log import Log
+from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.env.pem import certificates
+from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.env.tls import IssuedCertificate
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
@@ -35,6 +37,7 @@ from pyconsul_agent.wire.spiffe import Identity
 
 SIGN_METHOD = "AutoEncrypt.Sign"
 RESPONSE_TIMEOUT_S = 30.0
+NEXT_SERVER_DELAY_S = 0.25
 IMMEDIATE_ATTEMPTS = 2
 """How many attempts are made without a pause."""
 BACKOFF_S_MAX = 600.0
@@ -95,6 +98,8 @@ class AutoEncrypt:
         self._renew_at = 0.0
         self._signer_key_id = self._root_id = ""
         self._renewal_event = asyncio.Event()
+        self.signer_address = ""
+        """The address, as it was configured or found, that has answered last."""
 
     async def obtain(self) -> None:
         """Request a certificate, retrying until a server issues one."""
@@ -177,17 +182,49 @@ class AutoEncrypt:
             uri, ["localhost", *cert_request.dns_names], ["127.0.0.1", "::1", *cert_request.ip_addresses]
         )
         body = msgpack.encode(CASignRequest(datacenter=cert_request.datacenter, csr=request, token=self._token()))
-        async with aclosing(self._iter_candidate_servers()) as servers:
-            async for text in servers:
-                try:
-                    for host in await self._resolver.resolve(parse_join_address(text, 1).host):
-                        response = await self._request_certificate(host, body)
-                        if response is not None:
-                            self._install_certificate(response, key)
-                            return True
-                except (NetError, ValueError) as error:
-                    self._log.error("AutoEncrypt.Sign RPC failed", addr=text, error=str(error))
-        return False
+        return await self._ask_servers(body, key)
+
+    async def _ask_servers(self, body: bytes, key: str) -> bool:
+        """Install the certificate of the first server that signs it, and return whether one did.
+
+        Until the agent has a certificate it serves nothing, so it then also asks the next server if one is slow.
+        """
+        loop = asyncio.get_running_loop()
+        is_first = not self._expires_at_s
+        is_signed = False
+        pending_count = 0
+        finished = Notifier()
+        attempts = TaskOwner(self._log)
+
+        async def ask(address: str) -> None:
+            nonlocal is_signed, pending_count
+            try:
+                for host in await self._resolver.resolve(parse_join_address(address, 1).host):
+                    if (response := await self._request_certificate(host, body)) is not None and not is_signed:
+                        self._install_certificate(response, key)
+                        self.signer_address, is_signed = address, True
+                        return
+            except (NetError, ValueError) as error:
+                self._log.error("AutoEncrypt.Sign RPC failed", addr=address, error=str(error))
+            finally:
+                pending_count -= 1
+                finished.notify()
+
+        def is_settled() -> bool:
+            return is_signed or not pending_count
+
+        try:
+            async with aclosing(self._iter_candidate_servers()) as servers:
+                async for address in servers:
+                    pending_count += 1
+                    attempts.start(ask(address), "certificate request")
+                    await finished.until(is_settled, loop.time() + NEXT_SERVER_DELAY_S if is_first else None)
+                    if is_signed:
+                        break
+            await finished.until(is_settled)
+        finally:
+            await attempts.close()
+        return is_signed
 
     async def _request_certificate(self, host: str, body: bytes) -> SignedResponse | None:
         try:

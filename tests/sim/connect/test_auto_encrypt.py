@@ -180,3 +180,17 @@ def test_certificate_is_requested_from_the_bind_address(monkeypatch):
         assert sources[8300] - {server.node.ip} == {client.node.ip}
 
     simulate(scenario)
+
+
+def test_dead_join_addresses_do_not_delay_a_restart():
+    async def scenario(site):
+        server, client = await started(site)
+        await client.node.stop()
+        client.node.flags["retry_join"] = ["10.0.0.98", "10.0.0.99", server.node.ip]
+        started_at = site.env.clock.monotonic()
+        client.node.start()
+        await site.cluster.until("the client runs", lambda: client.node.running, 30)
+        assert await client.ok("PUT /v1/kv/x", "1")
+        assert site.env.clock.monotonic() - started_at < 2
+
+    simulate(scenario)
