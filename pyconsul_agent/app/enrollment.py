@@ -109,10 +109,12 @@ class Enrollment:
     def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
         """Create the server's side of enrollment, which clients do not import."""
         from pyconsul_agent.ops.cluster.backup.factory import make_backups
+        from pyconsul_agent.ops.cluster.backup.series import EnrolledSeries
         from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
         from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
 
-        self._backups = make_backups(self._options, core, self._identity_store)
+        series = EnrolledSeries(core, self._identity_store)
+        self._backups = make_backups(self._options, core, series)
         self._service = EnrollmentService(
             core,
             remote,
@@ -121,6 +123,7 @@ class Enrollment:
             self._lifetime_s,
             self._require_restore_rejoin,
             self._backups,
+            series.keys,
             https_names=self._options.enrollment.https_names,
             on_keys_changed=self._peers.close_rejected,
             recover=self._serve_recovery,

@@ -146,6 +146,11 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
         self._streaming, self._rpc = self._make_port_servers(core)
         self._drain = Drain(core.raft, core.write_gate, self._leader_wait, self._rpc, log)
 
+    @property
+    def core(self) -> Core:
+        """The parts that every duty of this server uses."""
+        return self._core
+
     # --- parts ------------------------------------------------------------------------------------------------
 
     def _call_as_server(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:

@@ -362,7 +362,7 @@ for (const [name, answer, alerts, heartbeat] of [
     await calm(page, { "ui/notifications": answer });
     const section = page.getByRole("region", { name: "Backups and alerts" });
     await section.getByText(alerts).first().waitFor();
-    const backup = "Not known: only enrolled servers save their own";
+    const backup = "Not known: this agent has no backup block";
     assert.deepEqual(await section.locator("dd").allTextContents(), [backup, alerts, heartbeat]);
   });
 

@@ -604,7 +604,7 @@ KINDS: Mapping[str, Kind] = {
     ),
     "backup-failing": Kind(
         severity=WARNING,
-        when="an enrolled server cannot write or verify a [backup](../guides/backup.md). The summary "
+        when="a server cannot write or verify a [backup](../guides/backup.md). The summary "
         "includes the cause and the age of the newest backup",
         action="Free up space on the disk, check the directory's permissions, or set backup.path to another directory.",
         worsens=("backup-overdue",),

@@ -153,5 +153,5 @@ def test_restore_warns_about_revoked_join_tokens_only_for_enrolled_cluster(tmp_p
 
     (tmp_path / archive_name(2)).write_bytes(ARCHIVE)
     code, out, _ = run(cluster, tmp_path, "-restore")
-    assert (code, "Join tokens may have been revoked" in out) == (0, is_enrolled)
+    assert (code, "check its join tokens" in out) == (0, is_enrolled)
     assert "That backup lacks any writes" in out

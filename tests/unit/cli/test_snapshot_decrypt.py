@@ -61,7 +61,7 @@ def test_export_of_invalid_input_prints_one_error_and_no_keys(capsys, flags, cau
 @pytest.mark.parametrize(
     ("line", "cause"),
     [
-        ("inspect backup", "pass its cluster's backup.key with -backup-key-file"),
+        ("inspect backup", "pass its server's backup.key with -backup-key-file"),
         ("restore -backup-key-file=other backup", "saved with another key"),
         ("decode -backup-key-file=none backup", "open none: no such file"),
         ("decrypt -backup-key-file=key cut out", "truncated or damaged"),

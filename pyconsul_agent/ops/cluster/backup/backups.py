@@ -1,16 +1,13 @@
-"""Schedules the backups of an enrolled server."""
+"""Schedules the backups of a server."""
 
 from __future__ import annotations
-
-import hashlib
 
 from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env.tasks import run_until_first_done
 from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, RPCError, StorageError, format_os_error
+from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, StorageError, format_os_error
 from pyconsul_agent.ops.cluster.backup.backup_copies import BackupCopier, Destination, Series
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory, read_chunks
-from pyconsul_agent.ops.cluster.backup.backup_keys import BackupKeys
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
 from pyconsul_agent.ops.cluster.backup.backup_writer import (
     BEFORE_RESTORE_RETENTION,
@@ -18,8 +15,7 @@ from pyconsul_agent.ops.cluster.backup.backup_writer import (
     pre_restore_directory,
     save_before_restore,
 )
-from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
-from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows
+from pyconsul_agent.ops.cluster.backup.series import BackupSeries
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus
@@ -39,31 +35,26 @@ class Backups:
     def __init__(
         self,
         core: Core,
-        identity_store: IdentityStore,
+        series: BackupSeries,
         *,
         path: str,
         retention: Retention,
         destination: Destination | None,
     ) -> None:
         env = core.env
-        trust = identity_store.trust
-        self.keys = BackupKeys(env, core.store, core.raft, core.log, identity_store, core.config.data_dir)
         self._core = core
-        self._identity_store = identity_store
+        self._series = series
         self._interval_s = retention.interval_s
         self._log = core.log.named("backup")
         self._now = env.clock.monotonic
-        self._rows = EnrollmentRows(core.store, core.raft, lambda: identity_store.trust)
-        # A new or restored cluster gets another owner name, so its backups never displace those of the earlier one.
-        lineage = hashlib.sha256(f"{trust.cluster} {trust.restored}".encode()).hexdigest()[:8]
         self._path = path
-        self._owner = f"{identity_store.identity.name}-{lineage}"
+        self._owner = series.owner
         self._folder = BackupDirectory(env.files, path, f"{self._owner}.backup")
         self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
         self._started_at = self._now()
         self._saved_at: float | None = None
         self._saved_generation = 0
-        """The generation of the trust record in the newest backup."""
+        """The generation of the newest backup."""
         self._newest_path: str | None = None
         """The newest backup, until it is found to be missing."""
         self._is_replacement = False
@@ -94,17 +85,17 @@ class Backups:
         return BackupStatus(
             age_s=None if self._newest_path is None else age_s,
             is_overdue=is_overdue,
-            failure=self._failure or self.keys.failure or "",
+            failure=self._failure or self._series.key_failure or "",
             copy_problem=(self._copier and self._copier.problem) or "",
         )
 
     def newest_paths(self) -> list[str]:
         """Return this server's backups of the current cluster, newest first. Blocks, and raises OSError."""
-        return [self._folder.path_at(time) for time in reversed(self._folder.times(self._identity_store.now))]
+        return [self._folder.path_at(time) for time in reversed(self._folder.times(self._wall_s()))]
 
     async def run(self) -> None:
         """Maintain the key files and save scheduled backups, until cancelled."""
-        duties = [self.keys.follow()]
+        duties = [self._series.maintain_key()]
         if self._interval_s:
             duties.append(self._save_regularly())
         if self._copier is not None:
@@ -113,7 +104,7 @@ class Backups:
 
     async def save_before_restore(self) -> str:
         """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError."""
-        path = await save_before_restore(self._core, self._path, self._owner, public_key=self._public_key())
+        path = await save_before_restore(self._core, self._path, self._owner, public_key=self._series.public_key())
         self._request_copy()
         return path
 
@@ -160,7 +151,8 @@ class Backups:
     async def _wait_until_due(self, due_at: float) -> None:
         """Wait until `due_at`, or until there is a reason to save a backup early."""
         while self._now() < due_at and not self._needs_replacement:
-            if await self._identity_store.changed.until(self._is_outdated, min(due_at, self._now() + CHECK_INTERVAL_S)):
+            check_at = min(due_at, self._now() + CHECK_INTERVAL_S)
+            if await self._series.wait_until_outdated(self._saved_generation, check_at):
                 return
             await self._check_newest_exists()
             if self._has_state_only_in_memory():
@@ -189,23 +181,13 @@ class Backups:
         is_unsaved = self._needs_replacement or raft.applied_index > self._saved_index
         return raft.storage.detached_reason is not None and raft.has_caught_up and is_unsaved
 
-    def _is_outdated(self) -> bool:
-        """Return whether a rotation or removal has completed since the last backup.
-
-        A new backup is then due, because machines can only rejoin a restored cluster if the backup contains their CA.
-        """
-        trust = self._identity_store.trust
-        return trust.generation > self._saved_generation and not trust.stage
-
-    def _public_key(self) -> bytes:
-        if (key := self.keys.current()) is None:
-            raise RPCError("this server does not know the backup key yet")
-        return bytes.fromhex(key.public_key)
+    def _wall_s(self) -> int:
+        return self._core.env.clock.wall_ns() // 10**9
 
     async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
-        now = self._identity_store.now
-        generation = self._identity_store.trust.generation
+        now = self._wall_s()
+        generation = self._series.known_generation()
         times = await self._writer.worker(lambda: self._folder.times(now))
         if times and times[-1] <= now:
             path = self._folder.path_at(times[-1])
@@ -243,7 +225,7 @@ class Backups:
             while not (
                 raft.settled
                 and raft.applied_index >= target_index
-                and self._rows.trust().generation >= self._identity_store.trust.generation
+                and self._series.applied_generation() >= self._series.known_generation()
             ):
                 await sleep(CATCH_UP_POLL_S)
 
@@ -251,9 +233,9 @@ class Backups:
         started_at = self._now()
         # Read the generation before the snapshot. If a rotation completes during the save, the backup may lack it, and
         # must still count as outdated.
-        generation = self._rows.trust().generation
+        generation = self._series.applied_generation()
         index = self._core.raft.applied_index
-        self._newest_path = await self._writer.save(self._public_key())
+        self._newest_path = await self._writer.save(self._series.public_key())
         self._saved_index = index
         self._is_replacement, self._needs_replacement = self._needs_replacement, False
         self._saved_at = started_at

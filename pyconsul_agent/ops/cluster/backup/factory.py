@@ -1,4 +1,4 @@
-"""Builds an enrolled server's backup manager from its options."""
+"""Builds a server's backup manager from its options."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from pyconsul_agent.ops.cluster.backup.backup_copies import Destination
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
 from pyconsul_agent.ops.cluster.backup.backup_s3 import bucket_settings, copies_backups
 from pyconsul_agent.ops.cluster.backup.backups import Backups
-from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
+from pyconsul_agent.ops.cluster.backup.series import BackupSeries
 from pyconsul_agent.server.core import Core
 
 
-def make_backups(options: Options, core: Core, identity_store: IdentityStore) -> Backups:
+def make_backups(options: Options, core: Core, series: BackupSeries) -> Backups:
     """Create a server's backup manager without starting it."""
     backup = options.backup
     path = backup.path or f"{options.data_dir}/backups"
@@ -21,4 +21,4 @@ def make_backups(options: Options, core: Core, identity_store: IdentityStore) ->
     if copies_backups(options):
         bucket = S3Bucket(core.env.process, core.env.environ, bucket_settings(options))
         destination = Destination(bucket, prunes=backup.s3.prune)
-    return Backups(core, identity_store, path=path, retention=retention, destination=destination)
+    return Backups(core, series, path=path, retention=retention, destination=destination)

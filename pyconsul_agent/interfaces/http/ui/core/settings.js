@@ -1,4 +1,4 @@
 /** What the agent's configuration tells the page. */
 
-/** @type {{ dashboards?: Record<string, string>, isEnrolled?: boolean }} */
+/** @type {{ dashboards?: Record<string, string>, isEnrolled?: boolean, savesBackups?: boolean }} */
 export const settings = JSON.parse(document.documentElement.dataset.settings || "{}");
