@@ -12,8 +12,8 @@ from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.hostport import is_loopback, split
 
 FILE_NAME = "recovery.token"
-DEFAULT_DATA_DIRS = ("/var/lib/pyconsul", "/data", "/consul/data")
-"""The default data directories: one for the systemd service, and two for the container image."""
+DEFAULT_DATA_DIRS = ("/var/lib/pyconsul", "/data", "/consul/data", "/opt/consul")
+"""The default data directories: one for the systemd service, two for the container image, and Consul's."""
 DATA_DIR_FLAG = Flag(
     "data-dir",
     "string",

@@ -271,6 +271,18 @@ def linked_environment() -> Path | None:
     return None
 
 
+def running_agents() -> dict[int, Path]:
+    """Return the environment below INSTALL_DIR that each running agent uses, by process ID."""
+    agents = {}
+    for process in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):  # it has exited
+            python, *arguments = os.fsdecode((process / "cmdline").read_bytes()).split("\0")
+            is_agent = "agent" in arguments[:3] and Path(python).is_relative_to(INSTALL_DIR)
+            if is_agent and (process / "root").samefile("/"):  # a container has its own installation
+                agents[int(process.name)] = environment_directory([python])
+    return agents
+
+
 def link_commands(environment: Path, previous_environment: Path | None) -> None:
     """Point the command symlinks at a release, leaving links to other programs unchanged. Raises OSError."""
     own_dirs = [INSTALL_DIR.resolve(), *([previous_environment / "bin"] if previous_environment else [])]

@@ -68,7 +68,8 @@ def _make_image(folder: Path) -> None:
     call(*PIP, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
     _prepare_root(root, *root.glob("srv/*.whl"))
     shutil.copy(LOCK_FILE, root / "srv")
-    script = f"""python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install /srv/*.whl -r /srv/{LOCK_FILE.name}
+    script = f"""python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install -r /srv/{LOCK_FILE.name}
+        /opt/pyconsul/bin/pip install /srv/*.whl
         ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/"""
     _run_in(root, script)
 
@@ -99,6 +100,7 @@ class Machine:
 
     def __init__(self, image: Path, folder: Path, number: int, mount: str, stack: contextlib.ExitStack) -> None:
         self._image, self._mount = image, mount
+        self.has_data_disk = True
         self.name, self.address = f"m{number}", f"10.77.0.{number}"
         self.root, self.data, self._log = folder / "root", folder / "data", folder / "console.log"
         self._process: subprocess.Popen[bytes] | None = None
@@ -143,7 +145,8 @@ class Machine:
         enter = "".join(f"echo $$ > {group}/cgroup.procs; " for group in self._groups)
         words = [*_nspawn(self._image), "--boot", "--register=no", "--keep-unit", "--console=pipe", "--resolv-conf=off"]
         words += ["--link-journal=no", f"--machine={self.name}", f"--network-bridge={BRIDGE}"]
-        words += [f"--directory={self.root}", f"--bind-ro={self._mount}", f"--bind={self.data}:/var/lib/pyconsul"]
+        words += [f"--directory={self.root}", f"--bind-ro={self._mount}"]
+        words += [f"--bind={self.data}:/var/lib/pyconsul"] if self.has_data_disk else []
         with self._log.open("ab") as log:
             self._process = subprocess.Popen(
                 ["sh", "-ec", f'{enter}exec "$@"', "-", *words], stdin=subprocess.DEVNULL, stdout=log, stderr=log
@@ -199,7 +202,12 @@ def _remove_group(group: Path) -> None:
 
 @contextlib.contextmanager
 def create_machines(
-    count: int, *, is_released: bool = False, is_bare: bool = False, boot_count: int | None = None
+    count: int,
+    *,
+    is_released: bool = False,
+    is_bare: bool = False,
+    has_data_disk: bool = True,
+    boot_count: int | None = None,
 ) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
@@ -227,5 +235,6 @@ def create_machines(
             Machine(image, Path(folder, str(number)), number, mount, stack) for number in range(1, count + 1)
         ]
         for machine in all_machines[:boot_count]:
+            machine.has_data_disk = has_data_disk
             machine.boot()
         yield all_machines

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterable, Sequence
-from contextlib import ExitStack
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from functools import partial
 
 from pyconsul_agent.cli.command import Command, Context
-from pyconsul_agent.cli.commands.migrate import report_incompatibilities
+from pyconsul_agent.cli.commands.migrate import list_blockers, print_report, report_incompatibilities
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import ConsulError, DecodeError
@@ -36,47 +36,59 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             raise Failure(f"Error: {data_dir} is not a data directory: it contains neither raft nor serf")
         context.print_line(f"Nothing to do: {data_dir} belongs to a client agent, and pyconsul can use it as it is.")
         return 0
+    if context.on("dry-run"):
+        return _check(context, data_dir)
+    if (store := convert(context, data_dir)) is not None:
+        print_report(context, list_blockers(store, None), [], [])
+    return 0
+
+
+@contextmanager
+def _locked(data_dir: str) -> Iterator[tuple[Conversion, str | None]]:
+    """Lock the directory, and provide the log that has yet to be converted, if there is one. Raises Failure."""
     conversion = Conversion(data_dir)
     with ExitStack() as stack:
         with fail_on_error(UNCHANGED, ConsulError, OSError):
             stack.enter_context(conversion.locked())
-            is_unfinished = conversion.is_unfinished
-            log_path = None if is_unfinished else conversion.find_consul_log()
-        if is_unfinished:
-            return _resume(context, conversion)
+            log_path = None if conversion.is_unfinished else conversion.find_consul_log()
+        yield conversion, log_path
+
+
+def _check(context: Context, data_dir: str) -> int:
+    with _locked(data_dir) as (conversion, log_path):
+        if conversion.is_unfinished:
+            context.print_line("An earlier conversion was interrupted. Run this command without -dry-run to finish it.")
+            return 0
         if log_path is None:
             context.print_line(f"Nothing to do: {data_dir} already belongs to pyconsul.")
             return 0
-        return _convert(context, conversion, log_path)
-
-
-def _resume(context: Context, conversion: Conversion) -> int:
-    if context.on("dry-run"):
-        context.print_line("An earlier conversion was interrupted. Run this command without -dry-run to finish it.")
-        return 0
-    context.print_line("Finishing a conversion that was interrupted.")
-    _finish(conversion)
-    _print_result(context, conversion)
-    return 0
-
-
-def _convert(context: Context, conversion: Conversion, log_path: str) -> int:
-    store = Store()
-    replay = partial(_replay, StateMachine(store, time.monotonic))
-    if context.on("dry-run"):
+        store = Store()
         with fail_on_error(UNCHANGED, ConsulError, OSError):
-            summary = conversion.check(log_path, replay)
-        _print_summary(context, summary)
-        return report_incompatibilities(context, store)
-    try:
-        summary = conversion.convert(log_path, replay)
-    except (ConsulError, OSError) as error:
-        raise Failure(f"{INTERRUPTED if conversion.is_unfinished else UNCHANGED}: {error}") from None
-    _finish(conversion)  # before any output, which may fail
+            summary = conversion.check(log_path, partial(_replay, StateMachine(store, time.monotonic)))
+    _print_summary(context, summary)
+    return report_incompatibilities(context, store)
+
+
+def convert(context: Context, data_dir: str) -> Store | None:
+    """Convert a server's directory or finish that, and return the state if it was replayed. Raises Failure."""
+    with _locked(data_dir) as (conversion, log_path):
+        if conversion.is_unfinished:
+            context.print_line("Finishing a conversion that was interrupted.")
+            _finish(conversion)
+            _print_result(context, conversion)
+            return None
+        if log_path is None:
+            context.print_line(f"Nothing to do: {data_dir} already belongs to pyconsul.")
+            return None
+        store = Store()
+        try:
+            summary = conversion.convert(log_path, partial(_replay, StateMachine(store, time.monotonic)))
+        except (ConsulError, OSError) as error:
+            raise Failure(f"{INTERRUPTED if conversion.is_unfinished else UNCHANGED}: {error}") from None
+        _finish(conversion)  # before any output, which may fail
     _print_summary(context, summary)
     _print_result(context, conversion)
-    report_incompatibilities(context, store)
-    return 0
+    return store
 
 
 def _finish(conversion: Conversion) -> None:

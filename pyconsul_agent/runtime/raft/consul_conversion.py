@@ -85,6 +85,15 @@ class Conversion:
         """Whether an earlier run has passed its commit point, and was then interrupted."""
         return consul_marker.is_conversion_unfinished(self._raft) and not self._own_log_files()
 
+    @property
+    def has_consul_log(self) -> bool:
+        """Whether the directory has a log that Consul can open."""
+        return bool(consul_marker.consul_logs(self._raft)) and not self.is_unfinished
+
+    def forget_last_seen(self) -> None:
+        """Delete Consul's note of when it last ran. Once that is a week old, Consul refuses to start again."""
+        _remove(os.path.join(self._data_dir, "server_metadata.json"))
+
     def find_consul_log(self) -> str | None:
         """Return the path of the log to convert, or None if the directory already has only ours."""
         consul_logs = consul_marker.consul_logs(self._raft)
@@ -143,6 +152,7 @@ class Conversion:
         if os.path.lexists(wal):
             os.rename(wal, self._removed_wal)  # so that no part of it is ever taken for a log
         _remove(self._removed_wal)
+        self.forget_last_seen()
         sync_directory(self._raft)
         os.rename(self._converted, os.path.join(self._raft, LOG_FILE))
         sync_directory(self._raft)

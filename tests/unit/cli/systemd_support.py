@@ -58,7 +58,7 @@ def fake_system(tmp_path, monkeypatch):
     system = System()
     paths = {
         install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
-        systemd: ("UNIT_FILE",),
+        systemd: ("UNIT_FILE", "CONSUL_DROP_IN"),
         releases: ("INSTALL_DIR", "COMMAND_PATH"),
     }
     for module, names in paths.items():
@@ -73,7 +73,7 @@ def fake_system(tmp_path, monkeypatch):
     monkeypatch.setattr(install, "run_program", system)
     monkeypatch.setattr(systemd, "run_program", system)
     monkeypatch.setattr(install, "diagnose_service", lambda *_: system.outcome)
-    monkeypatch.setattr(install, "_program", lambda: [PROGRAM])
+    monkeypatch.setattr(install, "own_program", lambda: [PROGRAM])
     monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
     monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
     monkeypatch.setattr(os, "geteuid", lambda: 0)

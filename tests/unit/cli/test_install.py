@@ -98,7 +98,7 @@ def test_first_start_file_is_passed_as_copy(system, tmp_path, flag):
     assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in first_start_files()] == [
         ("content", 0o640)
     ]
-    assert list(install._permanent_flags({flag: "mine"})) == []
+    assert list(install.permanent_flags({flag: "mine"})) == []
 
 
 def test_reinstall_restarts_only_on_changed_flags(system):
@@ -180,7 +180,7 @@ def test_strict_umask_keeps_files_readable_by_service(system, monkeypatch):
         (releases.INSTALL_DIR / "bin").mkdir(parents=True)
         (releases.INSTALL_DIR / "bin" / "pyconsul").touch(0o777)
         (releases.INSTALL_DIR / "module.py").touch()
-        monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.INSTALL_DIR))
+        monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
         assert run(*JOIN)[0] == 0
     finally:
         os.umask(earlier_umask)

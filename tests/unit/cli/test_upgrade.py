@@ -68,7 +68,7 @@ def system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: OLDEST_RELEASE)
     monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)
     monkeypatch.setattr("os.sync", lambda: None)
-    monkeypatch.setattr(install, "_program", lambda: releases.release_program(releases.INSTALL_DIR))
+    monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
     monkeypatch.chdir(tmp_path)
     for version in "234":
         Path(version).touch()
