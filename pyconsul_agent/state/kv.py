@@ -219,11 +219,19 @@ def find_session(store: Store, session_id: str) -> Session | None:
     return store.tables.sessions.get(key)
 
 
+def has_session(store: Store, session_id: str) -> bool:
+    """Return whether a session exists. A malformed ID names none."""
+    try:
+        return find_session(store, session_id) is not None
+    except RPCError:
+        return False
+
+
 def lock(txn: Txn, entry: DirEntry) -> DirEntry | None:
     """Acquire the lock for the entry's session. Return None if another session holds it."""
     if not entry.session:
         raise RPCError("missing session")
-    if find_session(txn.store, entry.session) is None:
+    if not has_session(txn.store, entry.session):
         raise RPCError(f'invalid session "{entry.session}"')
     existing = txn.tables.kvs.get(entry.key)
     if existing is None:

@@ -53,7 +53,7 @@ def test_relayed_writes_match_general_path(behind):
         reader = f"X-Consul-Token: {await site.api.token(rule('key', 'a', 'read'))}\r\n"
         cases = [
             *((key, TOKEN) for key in ("a", "a?flags=7", "a?cas=0", f"a?acquire={session}", f"a?acquire={other}")),
-            *((key, TOKEN) for key in (f"a?release={other}", f"a?acquire={UNKNOWN}", "a?release=")),
+            *((key, TOKEN) for key in (f"a?release={other}", "a?acquire=x", f"a?acquire={UNKNOWN}", "a?release=")),
             ("a", reader),
             ("a", "X-Consul-Token: unknown\r\n"),
         ]
