@@ -42,7 +42,7 @@ guarded("Earlier changes begins with the commit that the page cut", async (page)
   await manage("kv/trial/paged/?recurse", "DELETE");
 });
 
-guarded("an import, which is a commit for each key, is undone from its first key", async (page) => {
+guarded("an import, which takes several commits, is undone from its first key", async (page) => {
   await store(["trial/imported/a", "trial/imported/b"], "before");
   for (const name of "abc") await manage(`kv/trial/imported/${name}`, "PUT", "imported");
   await visit(page, "kv/trial/imported/", secured);

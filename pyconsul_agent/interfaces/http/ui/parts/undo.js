@@ -18,8 +18,8 @@ import { notice } from "./notice.js";
  * @typedef {import("../model/journal.js").Row} Row
  * @typedef {import("../model/types.js").ConfigEntry} ConfigEntry
  * @typedef {import("../model/types.js").Rollback} Rollback
- * @typedef {{ row: Row, size: number, key: string, isWhole: boolean }} Commit `key` is set if it has only one; whole: the
- *   token surely sees all of its keys
+ * @typedef {{ row: Row, size: number, key: string, firstKey: string, isWhole: boolean }} Commit `key` is set if it has
+ *   only one; whole: the token surely sees all of its keys
  * @typedef {{ prefix: string, isOneKey: boolean }} Scope what a rollback covers
  */
 
@@ -41,9 +41,10 @@ export async function undoKeys(row) {
   /** @type {import("../model/types.js").Change[]} */
   const changes = (await ask(path, { isForWrite: true })).data.Changes ?? [];
   if (!changes.length) throw new Refusal("refused", "The journal no longer has this change.");
-  const key = changes.length === 1 ? (changes[0].Key ?? "") : "";
+  const firstKey = changes[0].Key ?? "";
+  const key = changes.length === 1 ? firstKey : "";
   /** @type {Commit} */
-  const commit = { row, size: changes.length, key, isWhole: await mayNow("key", "", "write-prefix") };
+  const commit = { row, size: changes.length, key, firstKey, isWhole: await mayNow("key", "", "write-prefix") };
   /** @type {Scope | undefined} */
   let scope = { prefix: key || commonFolder(changes), isOneKey: Boolean(key) };
   while (scope) scope = await rollBack(commit, scope);
@@ -68,7 +69,7 @@ async function rollBack(commit, { prefix, isOneKey }) {
     text: [
       commitView(commit),
       planView(plan),
-      commit.key && foldersView(commit.key, prefix, (other) => (chosen = other)),
+      foldersView(commit.firstKey, prefix, (other) => (chosen = other)),
     ],
     action: isPossible ? `Roll back ${count(plan.Steps.length, "key")}` : "",
     isReview: !isRewind && plan.Steps.every((step) => step.Action === "create"),
@@ -110,7 +111,7 @@ function commitView({ size, key, isWhole }) {
 }
 
 /**
- * An import writes each key in a commit of its own, so it is undone from its first key, together with a folder.
+ * An import takes several commits, so it is undone from its first one, together with a folder.
  * @param {string} key @param {string} shown the present prefix @param {(scope: Scope) => void} choose
  */
 function foldersView(key, shown, choose) {
@@ -123,7 +124,7 @@ function foldersView(key, shown, choose) {
     return h("button", { type: "button", onclick }, prefix || "the whole store");
   };
   return [
-    h("p", { class: "soft" }, "If an import began with this key, preview the rollback of all changes since then in:"),
+    h("p", { class: "soft" }, "If an import began with this commit, preview the rollback of all changes since then in:"),
     h("div", { class: "actions folders" }, folders.filter((prefix) => prefix !== shown || prefix === key).map(button)),
   ];
 }
