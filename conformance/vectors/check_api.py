@@ -16,6 +16,7 @@ from typing import Any
 from conformance.vectors.bench import Bench, RecordedLog
 from conformance.vectors.case import Case, assert_same, load
 from conformance.vectors.check_calls import select_check
+from pyconsul_agent.record import replace
 from pyconsul_agent.structs.acl import ACLAuthMethodListStub, ACLPolicyListStub, ACLTokenListStub
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
@@ -28,6 +29,14 @@ NOT_OF_THE_STATE = ("/v1/operator/raft/", "/v1/catalog/datacenters")
 """Paths that are served from the Raft configuration or from gossip instead of the state store."""
 TOKEN = "aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"
 """The token used in the recorded calls."""
+LATER_FIELDS = {
+    *("AccessLogs", "Hash", "Locality", "Peer", "PeerName"),
+    *("ResultsFilteredByACLs", "SamenessGroup", "ServiceLocality", "Targets"),
+}
+"""Fields that Consul has added since 1.10.11, which made these recordings."""
+LATER_TEXTS = {
+    "Must provide service name with ID": "Must provide service name (Service.Service) when service ID is provided",
+}
 
 
 # --- restored snapshots -------------------------------------------------------------------------------------------
@@ -47,11 +56,28 @@ def check_response(bench: Bench, path: str, recording: dict[str, Any]) -> None:
     """Check that a response's status, index and body match the recording."""
     status, headers, body = bench.ask("GET", path)
     assert_same(status, recording["status"], f"status of {body[:200]!r}")
-    if recording["index"] is not None:
-        assert_same(headers.get("X-Consul-Index"), str(recording["index"]), "index")
+    index = recording["index"]
+    if path == "/v1/catalog/nodes":  # since 1.10.11, services also count
+        index = max(int(index), bench.store.index("services"))
+    if index is not None:
+        assert_same(headers.get("X-Consul-Index"), str(index), "index")
     text = body.decode()
     value = json.loads(text) if text[:1] in ("[", "{") else text
+    value = without_later_fields(value, recording["body"])
     assert_same(without_order(value, path), without_order(recording["body"], path), "body")
+
+
+def without_later_fields(ours: Any, recorded: Any) -> Any:
+    """Remove the LATER_FIELDS that the recording lacks, at any depth."""
+    if isinstance(ours, list) and isinstance(recorded, list) and len(ours) == len(recorded):
+        return list(map(without_later_fields, ours, recorded))
+    if isinstance(ours, dict) and isinstance(recorded, dict):
+        return {
+            name: without_later_fields(value, recorded.get(name))
+            for name, value in ours.items()
+            if name in recorded or name not in LATER_FIELDS
+        }
+    return ours
 
 
 def without_order(value: Any, path: str) -> Any:
@@ -128,7 +154,8 @@ def assert_same_command(ours: bytes, theirs: bytes) -> None:
 def shape(command: bytes) -> Any:
     """Decode a command for comparison. Config entry commands have their own nested encoding."""
     if command[0] == CommandType.CONFIG_ENTRY:
-        return msgpack.decode(ConfigEntryRequest, command[1:])
+        request = msgpack.decode(ConfigEntryRequest, command[1:])
+        return replace(request, entry=replace(request.entry, hash=0))  # see LATER_FIELDS
     return msgpack.unpack(command[1:])
 
 
@@ -172,7 +199,14 @@ def replay_call(recorded_log: RecordedLog, op: dict[str, Any]) -> None:
     for ours, theirs in zip(bench.proposals.made, recorded_commands, strict=True):
         assert_same_command(ours, theirs)
     assert_same(status, op["status"], "status")
-    assert_same(body.decode().strip(), op["response"].strip(), "body")
+    recorded_text = op["response"].strip()
+    for old_text, text in LATER_TEXTS.items():
+        recorded_text = recorded_text.replace(old_text, text)
+    if op["path"].startswith("/v1/txn") and recorded_text.startswith("{"):
+        recorded = json.loads(recorded_text)
+        assert_same(without_later_fields(json.loads(body), recorded), recorded, "body")
+    else:
+        assert_same(body.decode().strip(), recorded_text, "body")
 
 
 def op_cases(folder: Path) -> Iterator[Case]:

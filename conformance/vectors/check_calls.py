@@ -283,7 +283,8 @@ def too_big(recorded_log: RecordedLog, op: Op) -> None:
     limit, setting = bench.body_limit(op["path"])
     assert_true(op["body_len"] > limit, "the limit is below")
     refusal = head.body_too_large_error(op["body_len"], limit, setting)
-    assert_same((refusal.status, refusal.body.decode()), (op["status"], op["response"]), "answer")
+    text = op["response"].replace("options.html", "config/config-files")  # the page has moved since 1.10.11
+    assert_same((refusal.status, refusal.body.decode()), (op["status"], text), "answer")
 
 
 def coordinate_sent(recorded_log: RecordedLog, op: Op) -> None:

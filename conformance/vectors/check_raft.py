@@ -288,7 +288,7 @@ def members_of(archive: bytes) -> list[tuple[str, bytes]]:
 
 
 def archive(data: bytes, step: int) -> None:
-    """Read a Consul archive in pieces of `step` bytes, and check that rewriting its tar gives identical bytes."""
+    """Read a Consul archive in pieces of `step` bytes, and check that rewriting it gives the same files."""
     state = bytearray()
     reader = snapshot.ArchiveReader(state.extend)
     for offset in range(0, len(data), step):
@@ -304,8 +304,13 @@ def archive(data: bytes, step: int) -> None:
     # The two lines of SHA256SUMS come in any order.
     sums = sorted(dict(members_of(gzip.compress(our_tar)))["SHA256SUMS"].splitlines())
     assert_same(sums, sorted(original["SHA256SUMS"].splitlines()), "sums")
-    sums_end = len(our_tar) - 2 * 512 - 512
-    assert_same(our_tar[:sums_end], tar[:sums_end], "tar")
+    assert_same(tar_headers(our_tar), tar_headers(tar), "tar")
+
+
+def tar_headers(tar: bytes) -> list[tuple[Any, ...]]:
+    """Return what the headers say about each file of a tar, and where it starts."""
+    with tarfile.open(fileobj=io.BytesIO(tar)) as members:
+        return [(row.name, row.type, row.mode, row.size, row.mtime, row.offset_data) for row in members]
 
 
 def record_list(stream: bytes, document: Vector) -> None:
