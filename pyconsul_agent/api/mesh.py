@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Literal, Unpack, cast
+from typing import Any, Literal, Unpack, cast
 
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -20,6 +20,7 @@ from pyconsul_agent.api.calls import (
     validate_unsigned,
     write_call,
 )
+from pyconsul_agent.api.changes import ConfigVersion, config_versions
 from pyconsul_agent.api.errors import NotFound
 from pyconsul_agent.api.operations import Group, M, operation, procedure
 from pyconsul_agent.api.rows import (
@@ -31,9 +32,6 @@ from pyconsul_agent.api.rows import (
     parse_documents,
     parser_for,
 )
-
-if TYPE_CHECKING:
-    from pyconsul_agent.api.changes import ConfigVersion
 
 INTENTIONS = "/v1/connect/intentions"
 CONFIG = "/v1/config"
@@ -184,8 +182,6 @@ class ConfigEntries(Group[M]):
         self, kind: str, name: str, *, limit: int = 100, **options: Unpack[ReadOptions]
     ) -> list[ConfigVersion]:
         """Return the last `limit` versions of a config entry from the change journal, oldest first."""
-        from pyconsul_agent.api.changes import config_versions
-
         return await config_versions(self._caller, kind, name, validate_unsigned("limit", limit), options)
 
     @procedure
@@ -194,8 +190,6 @@ class ConfigEntries(Group[M]):
 
         Returns False if the entry is modified concurrently. Raises NotFound if the journal does not have that version.
         """
-        from pyconsul_agent.api.changes import config_versions
-
         read_options = cast("ReadOptions", options)
         path = f"{CONFIG}/{quote_name(kind)}/{quote_name(name)}"
         current_entry = await self._caller.perform(

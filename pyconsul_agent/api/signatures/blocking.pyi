@@ -9,7 +9,7 @@ from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Policy, Role, T
 from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
 from pyconsul_agent.api.calls import Options, ReadOptions
 from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
-from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Rollback, Version
+from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, ConfigVersion, Rollback, Version
 from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.client import Calls
 from pyconsul_agent.api.durations import Duration
@@ -17,7 +17,7 @@ from pyconsul_agent.api.events import Event, Events
 from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
 from pyconsul_agent.api.kv import KV
 from pyconsul_agent.api.kv_calls import Entry, Expiry
-from pyconsul_agent.api.mesh import CA, ConfigEntries, ConfigVersion, Intention, Intentions, Leaf, Root
+from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
 from pyconsul_agent.api.operations import Blocking
 from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
 from pyconsul_agent.api.peerings import Peering, Peerings
