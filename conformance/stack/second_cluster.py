@@ -2,7 +2,7 @@
 
 import json
 
-from conformance.stack.enrolled import ADMIN_TOKEN, WITHOUT_VERSION
+from conformance.stack.enrolled import ADMIN_TOKEN
 from tests.support.waiting import wait_for
 
 
@@ -18,7 +18,7 @@ def api(server, line, body=None):
 def start_shop(office):
     """Return the server and the client of a second enrolled cluster."""
     server, client = office.lan.add("shop1", "10.0.0.21"), office.lan.add("shop2", "10.0.0.22")
-    office.production.run("install -init", server, WITHOUT_VERSION)
+    office.production.run("install -init", server)
     body = {"Subject": "client", "TTL": 3600}
     token = wait_for(lambda: api(server, "POST /v1/operator/enrollment/tokens", body), "a join token")["Token"]
     client.run(f"echo {token} | sudo pyconsul install -retry-join {server.address} -join-token-file /dev/stdin")

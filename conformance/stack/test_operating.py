@@ -4,7 +4,6 @@ import re
 
 import pytest
 
-from conformance.stack.enrolled import WITHOUT_VERSION
 from conformance.stack.recipes import Recipe, complete_recipe
 from conformance.stack.transcripts import Transcript
 from tests.support.processes import ROOT
@@ -168,7 +167,7 @@ def test_backup_restores_cluster_on_new_server_and_client_rejoins(enrolled):
         page.run("kv export -backup", new)
         assert '"web/color"' in new.path("web.json").read_text()
         assert "web/" in restoring.run("-trial", new)
-        restoring.run("install -init -restore", new, WITHOUT_VERSION)
+        restoring.run("install -init -restore", new)
         assert "have not returned: s1, s2, s3." in restoring.run("cluster recover", new)
         wait_for(lambda: client.call("GET /v1/kv/web/color?raw", token=token).body == b"blue", "the client returns")
         restoring.run("cluster retire", new)

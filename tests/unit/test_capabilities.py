@@ -6,7 +6,7 @@ from pyconsul_agent.capabilities import ANNOUNCED, server_has
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.member import Member
 
-ROWS = ("system_metadata", "virtual_ips", "pre_votes")
+ROWS = ("metadata_table", "virtual_ips", "pre_votes")
 SERVER_TAGS = {"role": "consul", "dc": "dc1", "id": "a", "port": "8300", "vsn": "2", "raft_vsn": "3"}
 
 

@@ -150,7 +150,7 @@ def _is_old_consul(context: Context, api: API) -> bool:
         return False
     path = install.CONFIG_DIR / VERSION_FILE
     context.print_line(f"The agent will report version 1.10.11, until you delete {path}. {VERSION_REASON}")
-    if not consul.system_metadata:
+    if not consul.metadata_table:
         context.print_line(LIMITS_OF_1_8)
     return True
 
