@@ -77,7 +77,7 @@ def run(context: Context) -> int:
     with fail_on_os_error("Error: Consul keeps running, because the service cannot be prepared: "):
         _prepare_service(context, switch)
     if switch.options.server:  # as late as possible, so that the evidence is fresh
-        install_switch.prepare_server(context, switch.options, may_force=False)
+        install_switch.prepare_server(context, switch.options, replaces_consul=True)
     return _replace_consul(context)
 
 
@@ -111,7 +111,7 @@ def _check(context: Context) -> Switch:
     if problem and not context.on("force"):
         raise Failure(f"{UNCHANGED}, because {problem}. -force switches this machine anyway")
     if options.server:
-        install_switch.wait_for_spare_quorum(context, options, may_force=False)
+        install_switch.wait_for_spare_quorum(context, options, replaces_consul=True)
     return Switch(consul=consul, options=options, data_dir=data_dir, unit=unit, reports_old_version=reports_old_version)
 
 
