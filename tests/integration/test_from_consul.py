@@ -133,7 +133,7 @@ class Site:
         machine.ok("dpkg -i /srv/consul.deb && mkdir /etc/systemd/system/consul.service.d")
         for path in folder.glob("*.pem"):
             machine.write(f"/etc/consul.d/{path.name}", path.read_text())
-        machine.write("/etc/consul.d/consul.hcl", json.dumps(configuration(machine, self.servers)))
+        machine.write("/etc/consul.d/site.json", json.dumps(configuration(machine, self.servers)))
         for path in ("/root/management.token", "/etc/consul.d/leave.token"):
             machine.write(path, MANAGEMENT)
         machine.write("/etc/systemd/system/consul.service.d/leave.conf", LEAVING_DROP_IN)
@@ -247,7 +247,7 @@ def test_server_is_not_stopped_without_a_spare_quorum(site):
 
 def test_machines_switch_without_a_failed_request(site):
     assert "sudo CONSUL_HTTP_TOKEN_FILE=management.token pyconsul install -from-consul" in GUIDE
-    for machine in (*site.leader_last(), site.client):
+    for machine in (site.client, *site.leader_last()):
         with site.undisturbed("switch", machine):
             assert f"{machine.name} is running as a" in machine.ok(SWITCH)
         assert running_release(machine) == VERSION
