@@ -11,12 +11,19 @@ def endpoint(host: str, port: int) -> str:
 
 
 def split(text: str, default_port: int | str = "") -> tuple[str, str]:
-    """Split `host`, `host:port`, `[v6]:port` or a bare IPv6 address into host and port, without validating them."""
+    """Split `host`, `host:port`, `[v6]:port` or a bare IPv6 address into host and port, without validating them.
+
+    Without a default, the port is required, so it follows the last colon even if an IPv6 address has no brackets.
+
+    >>> split("fd00::1:80"), split("fd00::1:80", 8301)
+    (('fd00::1', '80'), ('fd00::1:80', '8301'))
+    """
     if text.startswith("["):
         host, _, rest = text[1:].partition("]")
         return host, rest.removeprefix(":") or str(default_port)
-    host, _, port = text.partition(":")
-    return (host, port) if text.count(":") == 1 else (text, str(default_port))
+    host, colon, port = text.rpartition(":")
+    has_port = colon and (":" not in host or default_port == "")
+    return (host, port) if has_port else (text, str(default_port))
 
 
 def has_closed_bracket(text: str) -> bool:

@@ -164,6 +164,11 @@ def test_port_may_be_a_name(monkeypatch):
     assert split_address("web:ssh") == ("web", 22)
 
 
+@pytest.mark.parametrize("target", ["[fd00::1]:21000", "fd00::1:21000"])  # a sidecar's default check has no brackets
+def test_target_may_be_an_ipv6_address(target):
+    assert split_address(target) == ("fd00::1", 21000)
+
+
 def test_check_goes_through_an_https_proxy():
     async def proxy(reader, writer):
         assert (await reader.readuntil(b"\r\n\r\n")).startswith(b"CONNECT web.example:443 ")

@@ -142,6 +142,14 @@ def test_envoy_bootstrap_without_a_grpc_port_fails_only_with_latest():
     assert "the agent has no gRPC port" in err
 
 
+def test_envoy_bootstrap_accepts_an_ipv6_address_without_brackets():
+    with Agent(services=[{"name": "web", "connect": {"sidecar_service": {}}}]) as agent:
+        words = ("connect", "envoy", "-bootstrap", "-sidecar-for=web", "-grpc-addr=::1:8502")
+        code, out, err = consul(str(agent.http), *words)
+    assert (code, err) == (0, "")
+    assert '"address":"::1","port_value":8502' in "".join(out.split())
+
+
 def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to():
     with Agent() as agent:
 
