@@ -167,6 +167,21 @@ def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to():
             assert "Value" not in details
 
 
+@pytest.mark.parametrize(
+    ("fields", "is_sent"), [({}, False), ({"PyconsulAdditions": True}, True), ({"PyconsulLatest": True}, True)]
+)
+def test_conditional_delete_is_not_sent_to_an_agent_that_would_ignore_the_condition(fields, is_sent):
+    methods = []
+
+    def answer(method, *_):
+        methods.append(method)
+        return 200, {"HumanVersion": "1.10.11", "PyconsulVersion": "0.11.0", **fields} if method == "GET" else True
+
+    with server(answer) as agent:
+        code, _, _ = consul(agent, "config", "delete", "-kind=service-defaults", "-name=web", "-cas", "-modify-index=1")
+    assert ("DELETE" in methods, code == 0) == (is_sent, is_sent)
+
+
 def test_watch_filter_is_refused_if_an_older_consul_would_ignore_it():
     with server(lambda *_: (404, {})) as old:
         code, _, err = consul(old, "watch", "-type=services", "-filter=ServiceName==web")
