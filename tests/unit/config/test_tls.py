@@ -1,5 +1,7 @@
 """The settings of TLS: what the keys at the top and the block `tls` mean together, and what is refused."""
 
+import json
+
 import pytest
 
 from pyconsul_agent.app.debug_config import debug_config
@@ -22,7 +24,7 @@ def make_options(**keys):
 def _hcl(value):
     if isinstance(value, dict):
         return "{" + " ".join(f"{name} = {_hcl(inner)}" for name, inner in value.items()) + "}"
-    return {True: "true", False: "false"}.get(value, f'"{value}"')
+    return json.dumps(value)
 
 
 def verify_flags(agent_options):
@@ -141,3 +143,9 @@ def test_banner_and_api_show_effective_settings(keys):
     debug_fields = debug_config(agent_options, "id")["TLS"]["InternalRPC"]
     names = ("CAFile", "VerifyIncoming", "VerifyOutgoing", "VerifyServerHostname", "KeyFile")
     assert [debug_fields[name] for name in names] == ["ca.pem", True, True, True, "hidden"]
+
+
+@pytest.mark.parametrize(("version", "port"), [("1.10.11", 8503), ("1.16.4", -1), ("latest", -1)])
+def test_nomad_finds_the_tls_port_under_the_key_of_the_reported_version(version, port):
+    debug_fields = debug_config(make_options(**FILES, present_version=version, ports={"grpc_tls": 8503}), "id")
+    assert (debug_fields["GRPCPort"], debug_fields["GRPCTLSPort"]) == (port, 8503)
