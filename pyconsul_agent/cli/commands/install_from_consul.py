@@ -30,6 +30,7 @@ from pyconsul_agent.cli.flags import SetupError, UsageError, parse
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.systemd import NAME
 from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
@@ -161,7 +162,8 @@ def _list_incompatibilities(context: Context, api: API, options: Options) -> str
     with api.download(call(Snapshots.save).with_query({"stale": True})) as (_, chunks):
         store = migrate.restore_state(chunks)
     blockers = migrate.list_blockers(store, options)
-    migrate.print_report(context, blockers, uncertain_features(store), list(options.warnings))
+    notes = [warning for warning in options.warnings if not warning.startswith(SKIPPED_FILE_MESSAGE)]
+    migrate.print_report(context, blockers, uncertain_features(store), notes)
     return "of the list above" if blockers else ""
 
 
