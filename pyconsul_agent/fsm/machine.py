@@ -100,7 +100,8 @@ class StateMachine:
         if entry.type != EntryType.COMMAND:
             return None
         data = entry.data or b""
-        if is_checkpoint(data, entry.extensions):
+        has_checkpoint_type = bool(data) and data[0] in CHECKPOINT_TYPES
+        if has_checkpoint_type and is_checkpoint(data, entry.extensions):
             return None
         actor = ""
         key_to_forget = b""
@@ -109,7 +110,7 @@ class StateMachine:
             if entry.extensions:
                 info, actor, key_to_forget = _read_extensions(entry.extensions)
                 is_marked = info.is_marked
-                if data and data[0] in CHECKPOINT_TYPES and not is_marked:
+                if has_checkpoint_type and not is_marked:
                     self._warn_of_lost_write(entry.index, info)
                     return None
                 assembled_data = self._chunk_assembler.add(info, entry.term, data)

@@ -41,7 +41,9 @@ from importlib import import_module
 from operator import attrgetter
 from typing import Any, NewType, TypeVar, cast, dataclass_transform
 
-from pyconsul_agent.record import Field, Record, field, fields, is_record
+import msgspec
+
+from pyconsul_agent.record import Field, Record, field, fields
 
 Duration = NewType("Duration", int)
 """A duration in whole nanoseconds, which is how Go's time.Duration is encoded."""
@@ -154,20 +156,21 @@ def is_identical(value: object, other: object) -> bool:
     >>> is_identical({"tls": [1]}, {"tls": [1.0]}), is_identical({"tls": [1]}, {"tls": [True]})
     (True, False)
     """
-    return value == other and _has_same_booleans(value, other)
+    return value is other or (value == other and (type(value) is str or _has_same_booleans(value, other)))
 
 
 def _has_same_booleans(value: Any, other: Any) -> bool:
     """Return whether two equal values have booleans in the same places."""
-    if value is other:
-        return True
-    if isinstance(value, Mapping):
-        return all(_has_same_booleans(item, other[key]) for key, item in value.items())
-    if isinstance(value, list | tuple):
-        return all(map(_has_same_booleans, value, other))
-    if is_record(value):
-        return all(_has_same_booleans(getattr(value, each.name), getattr(other, each.name)) for each in fields(value))
-    return isinstance(value, bool) == isinstance(other, bool)
+    if isinstance(value, msgspec.Struct):
+        value, other = msgspec.structs.astuple(value), msgspec.structs.astuple(other)
+    elif isinstance(value, Mapping):
+        value, other = list(value.values()), list(map(other.__getitem__, value))
+    elif not isinstance(value, list | tuple):
+        return isinstance(value, bool) == isinstance(other, bool)
+    for item, other_item in zip(value, other, strict=True):
+        if item is not other_item and type(item) is not str and not _has_same_booleans(item, other_item):
+            return False
+    return True
 
 
 CUSTOM_ENCODED_STRUCTS: set[type] = set()

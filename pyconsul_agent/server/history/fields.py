@@ -103,6 +103,7 @@ def _changed_fields(old: Any, new: Any, skipped_fields: frozenset[str]) -> list[
         now = getattr(new, field.name, None)
         if (
             name
+            and old_value is not now
             and name not in skipped_fields
             and not field.metadata.get("json_hidden")
             and not is_identical(old_value or None, now or None)

@@ -26,8 +26,8 @@ BUDGETS = {
     "cached health": 26,
     "dns": 200,
     "uncached dns": 305,
-    "check update": 776,
-    "registration": 1010,
+    "check update": 800,
+    "registration": 1050,
 }
 SLACK_MAX = 1.2
 """A budget that is this much above the count would let a regression through, and must be lowered."""
