@@ -157,7 +157,6 @@ def check_upgrade(page, clone: Clone, token: str) -> None:
 
 def test_cluster_of_the_guide_reports_faults_is_upgraded_and_is_restored(clone, image):
     with complete_recipe("compose") as page:
-        page.write("version.hcl", clone)
         page.run("up --build", clone, {"compose.secure.yml": f"compose.secure.yml:{OFFLINE_FILE}"})
         token = docker("exec", "server1", "cat", "/data/admin.token")
         # This stands in for the reader's application.

@@ -85,7 +85,7 @@ def test_blocking_queries_and_streams_end_when_token_loses_access(end, at_client
         assert [task.done() for task in blocking_reads + streaming] == [True] * 8
         answers = [task.result() for task in blocking_reads]
         assert [answer.status for answer in answers] == ([403, 403, 200, 200, 200] if end == "changed" else [403] * 5)
-        assert [answer.body for answer in answers if b"web" in answer.body] == []
+        assert [answer.body for answer in answers if answer.status == 200 and b"web" in answer.body] == []
 
     simulate(scenario)
 

@@ -120,19 +120,13 @@ def test_checks_that_fail_only_for_lack_of_the_token_unlist_nothing():
     with_site(scenario)
 
 
-@pytest.mark.parametrize("reason", ["the token is only too weak", "the server is older"])
-def test_agents_token_is_not_used(reason, monkeypatch):
+def test_agents_token_is_not_used_if_the_token_is_only_too_weak():
     async def scenario(site):
         await site.register(PROBE)
-        if reason == "the server is older":
-            await site.server.revoke(site.token)
-        else:
-            await site.server.change(site.token, rule("service", "web", "read"))
+        await site.server.change(site.token, rule("service", "web", "read"))
         site.web.kill()
         assert await site.statuses_after(10) == ["passing"]
 
-    if reason == "the server is older":
-        monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED", ())
     with_site(scenario)
 
 

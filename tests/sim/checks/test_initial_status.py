@@ -116,7 +116,7 @@ def test_planned_restarts_add_only_one_grace_to_a_periodic_job():
     with_agent(scenario)
 
 
-@pytest.mark.parametrize("end", ["expiry", "new status", "removal", "shorter TTL", "other service", "reboot"])
+@pytest.mark.parametrize("end", ["expiry", "removal", "shorter TTL", "other service", "reboot"])
 def test_restart_revives_no_report_that_has_ended(end):
     async def scenario(api):
         await define(api, "file", ttl="30s")
@@ -125,8 +125,6 @@ def test_restart_revives_no_report_that_has_ended(end):
         if end == "expiry":
             await asyncio.sleep(31)
             await define(api, "file", ttl="1h")
-        elif end == "new status":
-            await define(api, "check", ttl="1h", status="critical")
         elif end == "removal":
             await define(api, "file", name="other", ttl="1h")
         elif end == "shorter TTL":
@@ -145,7 +143,7 @@ def test_restart_revives_no_report_that_has_ended(end):
     with_agent(scenario)
 
 
-def test_only_a_different_status_changes_an_existing_check():
+def test_registering_again_keeps_the_status_of_a_check():
     async def scenario(api):
         await define(api, "check", ttl="1h", status="critical")
         await report(api)

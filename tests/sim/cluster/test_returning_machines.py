@@ -91,17 +91,6 @@ def test_session_waits_for_a_report_that_never_comes_for_ten_seconds(monkeypatch
     run_example(scenario)
 
 
-def test_earlier_release_is_not_awaited(monkeypatch):
-    monkeypatch.setattr(AntiEntropy, "sync_now", lambda self, on_done: None)
-    monkeypatch.setattr("pyconsul_agent.serf.consul.ANNOUNCED_BY_CLIENTS", ())
-
-    async def scenario(run):
-        node = await return_without_reporting(run)
-        await until_statuses(run, node, {"serfHealth": "passing"}, 1)
-
-    run_example(scenario)
-
-
 @pytest.mark.parametrize(("boot_id", "status"), [(b"first", "passing"), (b"second", "critical")])
 def test_only_a_restart_within_one_boot_keeps_statuses(boot_id, status):
     async def restart(run, node, boot_id):

@@ -55,6 +55,9 @@ async def outcome_of_error(office, node, task):
         node.start()
         await office.site.serving(node)
         return "stops the agent"
+    if label[1] == "Refresher.run":
+        assert task.done()
+        return "drops its cache entry"
     if label[0] in CONNECTION_TASKS or label[1].startswith("Lane."):
         assert task.done()
         return "ends its connection"

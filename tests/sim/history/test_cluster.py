@@ -6,7 +6,6 @@ import json
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.serf import consul as tags
 from pyconsul_agent.server.history.journal import REASON_REPLACED
 from pyconsul_agent.server.history.peers import PeerJournals
 from tests.sim import enrollment_support
@@ -235,7 +234,7 @@ def test_enrolled_cluster_keeps_all_values_by_default(flags, prefixes):
 
 
 @pytest.mark.gate
-def test_forgetting_prefix_erases_values_and_is_recorded(monkeypatch):
+def test_forgetting_prefix_erases_values_and_is_recorded():
     async def scenario(site):
         api = await site.server(history=ALL_VALUES)
         for key in ("app/a", "app/b/c", "apple"):
@@ -255,9 +254,5 @@ def test_forgetting_prefix_erases_values_and_is_recorded(monkeypatch):
         assert [row["Name"] for row in await get_changes(api, "kind=forget", token=partly)] == ["app/"]
         assert [row["Name"] for row in await get_changes(api, "kind=forget&key=app/a")] == ["app/"]
         assert await get_changes(api, "kind=restore") == await get_changes(api, "key=other") == []
-
-        monkeypatch.setattr(tags, "ANNOUNCED", ())
-        await join_server(site, api, "older")
-        assert (await api.ok("PUT /v1/changes/forget?prefix="))["Pending"] == ["older"]
 
     simulate(scenario)

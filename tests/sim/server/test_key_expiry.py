@@ -97,14 +97,14 @@ def test_expiry_api_rejects_invalid_durations_and_enforces_acls():
 
 
 @pytest.mark.gate
-def test_expiring_write_fails_with_older_server(monkeypatch):
+def test_expiring_write_fails_with_a_server_that_runs_consul(monkeypatch):
     async def scenario(site):
         api = await site.server()
         await api.ok("PUT /v1/kv/before?expire-after=30s", "v")
-        monkeypatch.setattr(tags, "ANNOUNCED", ())
+        monkeypatch.setattr(tags, "RELEASE_TAG", "other")
         await site.agent("old", server=True, retry_join=[api.node.ip])
         status, message = await api.said("PUT /v1/kv/a?expire-after=5s", "v")
-        assert status == 501 and message.endswith("older pyconsul: old")
+        assert status == 501 and message.endswith(": old") and "Consul" in message
         await asyncio.sleep(30)
         assert await api.ok("GET /v1/kv/?keys") == []
 

@@ -108,7 +108,7 @@ SERVICES = block(
     connect=st.one_of(
         block({"native": st.booleans()}), block({"sidecar_service": block({"port": PORTS, "proxy": PROXIES})}),
     ),
-)  # fmt: skip
+).filter(lambda service: "port" in service or not service.get("connect", {}).get("native"))  # fmt: skip
 
 # --- the same in other spellings -----------------------------------------------------------------------------------
 

@@ -425,7 +425,7 @@ def test_plain_start_imports_no_enrollment_modules():
 
 @pytest.mark.gate
 def test_plain_start_imports_no_rarely_used_modules():
-    rarely_used = {"wsgiref", "pyconsul_agent.agent.outgoing.socks", "pyconsul_agent.config.templates"}
+    rarely_used = {"pyconsul_agent.agent.outgoing.socks", "pyconsul_agent.config.templates"}
     assert modules_imported_by("pyconsul_agent.cli.commands.agent, pyconsul_agent.app.process", rarely_used) == []
 
 

@@ -74,7 +74,7 @@ def test_agent_credentials_grant_client_access_until_removed():
 @pytest.mark.gate
 def test_user_credentials_grant_only_https_and_are_removed_in_isolation():
     async def scenario(site):
-        site.flags = {"ports": {"dns": -1, "https": 8501}, "tls": {"https": {"verify_incoming": True}}}
+        site.flags = {"ports": {"dns": -1, "https": 8501, "grpc": -1}, "tls": {"https": {"verify_incoming": True}}}
         nodes = [await site.found(), await site.join(await site.token())]
         await issue(site, "real", "consul")
         credentials = await issue(site, "ann", "https")

@@ -66,11 +66,7 @@ async function rollBack(commit, { prefix, isOneKey }) {
   let chosen;
   const isSure = await confirmed({
     title: plan.Reason ? `Cannot roll ${name} back` : `Roll ${name} back to before ${moment(at)}?`,
-    text: [
-      commitView(commit),
-      planView(plan),
-      foldersView(commit.firstKey, prefix, (other) => (chosen = other)),
-    ],
+    text: [commitView(commit), planView(plan), foldersView(commit.firstKey, prefix, (other) => (chosen = other))],
     action: isPossible ? `Roll back ${count(plan.Steps.length, "key")}` : "",
     isReview: !isRewind && plan.Steps.every((step) => step.Action === "create"),
     // The page chose the prefix, so the user has not yet named the program's state.
@@ -124,7 +120,11 @@ function foldersView(key, shown, choose) {
     return h("button", { type: "button", onclick }, prefix || "the whole store");
   };
   return [
-    h("p", { class: "soft" }, "If an import began with this commit, preview the rollback of all changes since then in:"),
+    h(
+      "p",
+      { class: "soft" },
+      "If an import began with this commit, preview the rollback of all changes since then in:",
+    ),
     h("div", { class: "actions folders" }, folders.filter((prefix) => prefix !== shown || prefix === key).map(button)),
   ];
 }
