@@ -55,7 +55,7 @@ def run_python(python, *arguments):
 
 def simulation_digest(python):
     """Of a whole cluster's run."""
-    text = run_python(python, "-m", "pyconsul_agent.sim", "--seed", str(SEED), "--profile", "article")
+    text = run_python(python, "-m", "pyconsul_agent.sim", "--seed", str(SEED), "--profile", "default")
     return re.search(r"ok digest=(\w+)", text)[1]
 
 

@@ -165,7 +165,7 @@ def test_random_cluster_keeps_invariants(seed):
     ],
 )
 def test_regression_seeds_pass(seed):
-    outcome = run_seed(seed, PROFILES["article"])
+    outcome = run_seed(seed, PROFILES["default"])
     assert not outcome.failure, outcome.line()
 
 

@@ -48,7 +48,7 @@ class Broken(run.SeedRun):
 @pytest.fixture
 def broken(monkeypatch):
     monkeypatch.setattr(run, "SeedRun", Broken)
-    profile = run.PROFILES["article"]
+    profile = run.PROFILES["default"]
     return next(seed for seed in range(1, 50) if run.run_seed(seed, profile).failure)
 
 
@@ -58,7 +58,7 @@ def test_command_shrinks_seed_and_prints_replay_line(broken, capsys):
     assert "Violation: killed" in stdout
     replay = next(line for line in stdout.splitlines() if line.startswith("replay:"))
     position = int(replay.partition("--faults ")[2].split()[0])
-    assert run.run_seed(broken, run.PROFILES["article"], only=(position,)).run_plan.plan[0].kind == "kill"
+    assert run.run_seed(broken, run.PROFILES["default"], only=(position,)).run_plan.plan[0].kind == "kill"
     assert simulate.main(["--seed", str(broken), "--faults", "", "-q"]) == 0
 
 
