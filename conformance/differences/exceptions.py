@@ -344,6 +344,8 @@ def _keeps_an_unlinked_gateway(found: Difference, steps: Steps) -> bool:
 
 
 PAGE = "reference/differences.md"
+MESH_PAGE = "reference/differences-mesh.md"
+MIXED_PAGE = "reference/mixed-clusters.md"
 LOCAL_RESULT = r"^state: (agent/checks \.\*|SYNCED:health/state )\.(Status|Output)$"
 LOCAL_TAGS = r"^(state|answer): (agent/|SYNCED:).*Tags( rows)?$"
 NODE_WRITE = r"/v1/(catalog/register|txn) "
@@ -474,7 +476,7 @@ EXCEPTIONS = [
         Case(LOCAL_TAGS, "^RESTART", local.applies_edited_tags),
     ),
     DocumentedDifference(
-        PAGE,
+        MIXED_PAGE,
         "A change to `proxy-defaults` is validated against the protocol in the entry's `Config`.",
         Case(
             r"^status: (200 for 500|500 for 200) |^text: |^state: config \.(ModifyIndex|Hash)$"
@@ -484,7 +486,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MIXED_PAGE,
         "A transaction aborts when a `cas` of a node or check fails for a reason other than its index.",
         Case(
             r"^status: 409 for 200 |^answer: \.Errors rows$|^state: ",
@@ -493,7 +495,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MIXED_PAGE,
         "Names that differ only in letter case are treated as the same name.",
         Case(
             r"^(state|answer): .*\.(Node|ModifyIndex)$",
@@ -516,7 +518,7 @@ EXCEPTIONS = [
         Case(r"^answer: discovery-chain 200 for 500 ", holds=_names_another_spelling),
     ),
     DocumentedDifference(
-        PAGE,
+        MIXED_PAGE,
         "A registration that changes only `SocketPath` or `Locality` is stored.",
         Case(
             r"^(state|answer): .*\.(SocketPath|Locality)\b",
@@ -525,7 +527,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MIXED_PAGE,
         "Nodes and checks are restored from a snapshot as they were",
         Case(r"^(state: health/state |answer: internal/ui/nodes \.Checks)\.Service(Name|Tags)\b", r"PUT /v1/snapshot"),
         Case(
@@ -535,7 +537,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "A gateway's wildcard (`*`) covers the same services regardless of the order",
         Case(
             r"^state: catalog/gateway-services "
@@ -549,7 +551,7 @@ EXCEPTIONS = [
         Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.SNI$", holds=_has_the_sni_of_the_wildcard),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "Every instance with `DialedDirectly` can be dialed, even if its service is redirected.",
         Case(
             r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*\.Dialed\.\*)$",
@@ -557,17 +559,17 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "A sidecar stops using a terminating gateway for a destination that the gateway no longer lists.",
         Case(r"^answer: ENVOY:\{p\} \.Clusters\.\*\.Endpoints rows$", holds=_keeps_a_destination_gateway),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "An explicitly configured upstream cannot be dialed directly if intentions deny access to it.",
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_dials_a_denied_upstream),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "The topology of a service can list different neighbors than it does in Consul.",
         Case(
             r"^answer: internal/ui/service-topology \.(Up|Down)streams( rows|\..*)$",
@@ -582,7 +584,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "Intentions can have a different effect than in Consul",
         Case(r"^answer: ENVOY:\{p\} \.Listeners\.\*\.Chains\.Denied$", holds=_follows_a_lower_intention),
         Case(r"^answer: ENVOY:\{p\} \.(Clusters\.\*|Listeners\.\*(\.Dialed\.\*)?)$", holds=_calls_a_denied_destination),
@@ -596,7 +598,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "A sidecar stops trusting a peer when the last export to that peer is removed.",
         Case(
             r"^answer: ENVOY:\S+ \.Listeners\.\*\.Chains\.FromPeer$",
@@ -605,7 +607,7 @@ EXCEPTIONS = [
         ),
     ),
     DocumentedDifference(
-        PAGE,
+        MESH_PAGE,
         "An upstream target at a cluster peer has no endpoints if the peer does not export that service.",
         Case(r"^answer: ENVOY:\S+ \.Clusters\.\*\.Endpoints rows$", holds=_has_only_a_gateway_to_nothing),
     ),

@@ -1,7 +1,7 @@
 """Handles unknown parts of commands and snapshot records from newer servers.
 
 They are already committed, so they cannot be rejected. Each is either kept, or recorded by name as lost. See
-docs/reference/differences.md#unknown-data.
+docs/reference/mixed-clusters.md#unknown-data.
 """
 
 from __future__ import annotations

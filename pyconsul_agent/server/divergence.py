@@ -1,6 +1,6 @@
 """Reports why the states of this datacenter's servers have diverged or may diverge.
 
-See docs/reference/differences.md#unknown-data.
+See docs/reference/mixed-clusters.md#unknown-data.
 """
 
 from __future__ import annotations

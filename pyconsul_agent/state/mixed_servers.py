@@ -1,6 +1,6 @@
 """Records the commands that a Consul server applies differently from a pyconsul server because of a Consul bug.
 
-See docs/reference/differences.md#mixed-servers.
+See docs/reference/mixed-clusters.md#mixed-servers.
 
 The records are not part of the replicated state. A restore clears them, because it makes all servers identical again.
 """

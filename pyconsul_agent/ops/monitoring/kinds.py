@@ -732,8 +732,8 @@ KINDS: Mapping[str, Kind] = {
     ),
     "divergence": Kind(
         severity=WARNING,
-        when="the servers' data [has diverged](differences.md#mixed-servers) or may diverge",
-        action='See "Mixed servers" on the "Differences from Consul" page of the manual. Do that before you '
+        when="the servers' data [has diverged](mixed-clusters.md#mixed-servers) or may diverge",
+        action='See "Mixed servers" on the "Clusters shared with Consul" page of the manual. Do that before you '
         "restart a server: a restart can discard this finding even though the data still differs.",
         public="The servers' data has diverged or may diverge. Run `troubleshoot` on the reporting server for details.",
         mentions=(SERVICE_NAMES, NODE_NAMES),
