@@ -1,6 +1,6 @@
 """Declares the replicated state that pyconsul stores in addition to Consul's tables.
 
-`scripts/reference` generates docs/reference/stored-state.md from these declarations. A key or an encoding is part of
+`scripts/reference` generates docs/internals/stored-state.md from these declarations. A key or an encoding is part of
 the data format: once released, it changes only with a migration. Readers ignore unknown fields.
 """
 

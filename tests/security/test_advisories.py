@@ -1,4 +1,4 @@
-"""Consul's advisories that no other test covers, and the list in SECURITY.md."""
+"""Consul's advisories that no other test covers, and the list in docs/internals/advisories.md."""
 
 import asyncio
 import re
@@ -16,7 +16,8 @@ HOST = {"Node": "host", "Address": "10.9.0.1"}
 
 
 def test_tests_cited_by_advisories_exist():
-    cited_tests = re.findall(r"`([a-z/]+/test_\w+\.py)::(test_\w+)`", (TESTS.parent / "SECURITY.md").read_text())
+    page = (TESTS.parent / "docs/internals/advisories.md").read_text()
+    cited_tests = re.findall(r"`([a-z/]+/test_\w+\.py)::(test_\w+)`", page)
     assert len(cited_tests) > 30
     assert [name for file, name in cited_tests if f"def {name}(" not in (TESTS / file).read_text()] == []
 

@@ -641,7 +641,7 @@ KINDS: Mapping[str, Kind] = {
     ),
     "state-unreadable": Kind(
         severity=WARNING,
-        when="a server cannot decode a row of its [stored state](stored-state.md). If the row limits "
+        when="a server cannot decode a row of its stored state. If the row limits "
         "access, that access is denied",
         action="Upgrade the server if a later release wrote the row. Otherwise, restore a backup.",
         public="The server cannot read part of the stored state. Run `troubleshoot` on its machine for details.",
