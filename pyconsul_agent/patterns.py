@@ -1,4 +1,4 @@
-"""Regular expressions that are compiled on first use. Compiling them eagerly took a tenth of the startup time."""
+"""Regular expressions that are compiled on first use. Compiling them all at import would slow every start."""
 
 from __future__ import annotations
 

@@ -45,7 +45,7 @@ INTENDED = (
     ("acl-binding-rule-update", "stderr", r"\A",
      "Removed the bind type role, because -bind-type defaults to service.\n"),
 )  # fmt: skip
-"""Parts of runs that intentionally differ (docs/reference/versions.md#tested): names, stream, pattern, replacement."""
+"""Intentional differences (docs/internals/testing.md#intentional-differences): names, stream, pattern, replacement."""
 NO_AGENT = re.compile(r'(?:Get|Put) "http://[^"]+": dial tcp \S+ connect: connection refused\n\Z')
 """The error after which pyconsul says how to start or reach an agent."""
 WHILE_LEAVING = {"env-bad-ssl", "env-rpc-addr-ignored", "members-one-server"}

@@ -196,7 +196,7 @@ A disabled web interface says so. The 404 of a missing coordinate has an index, 
 A transaction accepts a value of the maximum size for a key. A rule with two access levels is rejected. Hidden rows are
 treated as absent, including in indexes and denials, and an unnamed query requires a permission (docs/internals/acl.md).
 A changed response always has a higher index and wakes its watchers, even where Consul's stay blocked. So a restore
-raises the index of a list (docs/internals/rpc.md#indexes). docs/reference/versions.md lists the scenarios.
+raises the index of a list (docs/internals/rpc.md#indexes). docs/internals/testing.md lists the scenarios.
 
 `acl/legacy` was recorded from Consul 1.10.11, the last release with that API, and its errors are now worded as in 1.16.
 """

@@ -53,7 +53,7 @@ GAUGES = _declare_all(
     ),
     (
         "backup.age_seconds",
-        "age of the newest verified backup; reported by enrolled servers that have a backup; pyconsul only",
+        "age of the newest verified backup; reported by servers that have a backup; pyconsul only",
     ),
     ("history.bytes", "size of the journal that counts against history.max_bytes; reported by servers"),
     ("history.failing", "1 while the journal cannot be written; reported by servers"),

@@ -27,7 +27,7 @@ SERIES_MAX = 4096
 """The maximum number of distinct (name, labels) of one kind per interval. Further ones are dropped and counted."""
 
 BUFFERED_VALUES_MAX = 64
-"""The number of values aggregated in one batch. Aggregating them singly took a sixth of a write's instructions."""
+"""The number of values aggregated in one batch. Aggregating each value at once would slow every write."""
 
 Labels = tuple[tuple[str, str], ...]
 Key = tuple[str, Labels]
