@@ -40,9 +40,9 @@ class Agent(AgentProperties):
 
     Example::
 
-        async with Agent() as consul:
-            web = await consul.service("web", port=80, ttl="30s")
-            await consul.advance("31s")
+        async with Agent() as agent:
+            web = await agent.service("web", port=80, ttl="30s")
+            await agent.advance("31s")
             assert await web.status() == "critical"
     """
 

@@ -81,9 +81,9 @@ class Agent(_BlockingWrapper[agent.Agent]):
 
     Example::
 
-        with sync.Agent() as consul:
-            web = consul.service("web", port=80, ttl="30s")
-            consul.advance("31s")
+        with sync.Agent() as agent:
+            web = agent.service("web", port=80, ttl="30s")
+            agent.advance("31s")
             assert web.status() == "critical"
     """
 
