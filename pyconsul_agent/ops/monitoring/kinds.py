@@ -641,8 +641,7 @@ KINDS: Mapping[str, Kind] = {
     ),
     "state-unreadable": Kind(
         severity=WARNING,
-        when="a server cannot decode a row of its stored state. If the row limits "
-        "access, that access is denied",
+        when="a server cannot decode a row of its stored state. If the row limits access, that access is denied",
         action="Upgrade the server if a later release wrote the row. Otherwise, restore a backup.",
         public="The server cannot read part of the stored state. Run `troubleshoot` on its machine for details.",
         mentions=(SERVICE_NAMES, NODE_NAMES),
