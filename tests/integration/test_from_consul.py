@@ -158,6 +158,11 @@ class Site:
         script = f"import urllib.request as u; print(u.urlopen('http://127.0.0.1:8500/v1/{path}').read().decode())"
         return json.loads(self.client.run(f'python3 -c "{script}"').stdout or "null")
 
+    def put(self, path, body):
+        request = f"u.Request('http://127.0.0.1:8500/v1/{path}', sys.stdin.buffer.read(), method='PUT')"
+        script = f"import sys, urllib.request as u; print(u.urlopen({request}).read().decode())"
+        return self.client.ok(f"echo '{json.dumps(body)}' | python3 -c \"{script}\"")
+
     def vault_holder(self):
         """Return the session that holds Vault's lock, and Vault's process ID."""
         session = (self.get("kv/vault/core/lock") or [{}])[0].get("Session")
@@ -245,11 +250,25 @@ def test_server_is_not_stopped_without_a_spare_quorum(site):
     assert done.returncode == 2 and f"unhealthy: {stopped.name}" in done.stderr
 
 
+def test_client_keeps_its_passing_checks_and_their_sessions(site):
+    check = {"ID": "port", "Name": "port", "TCP": "127.0.0.1:8200", "Interval": "1h", "Status": "passing"}
+    site.put("agent/check/register", check)
+    site.put("agent/check/register", {"ID": "job", "Name": "job", "TTL": "1h", "Status": "passing"})
+    wait_for(lambda: {"port", "job"} <= {row["CheckID"] for row in site.get("health/node/m4")}, "the checks are synced")
+    session = json.loads(site.put("session/create", {"Checks": ["serfHealth", "port", "job"]}))["ID"]
+    with site.undisturbed("switch", site.client):
+        assert "m4 is running as a client" in site.client.ok(SWITCH)
+    assert site.get(f"session/info/{session}")
+    for check_id in ("port", "job"):  # without a report, `job` would fail the node at its next restart
+        site.put(f"agent/check/deregister/{check_id}", {})
+
+
 def test_machines_switch_without_a_failed_request(site):
     assert "sudo CONSUL_HTTP_TOKEN_FILE=management.token pyconsul install -from-consul" in GUIDE
-    for machine in (site.client, *site.leader_last()):
+    for machine in site.leader_last():
         with site.undisturbed("switch", machine):
-            assert f"{machine.name} is running as a" in machine.ok(SWITCH)
+            assert f"{machine.name} is running as a server" in machine.ok(SWITCH)
+    for machine in site.machines:
         assert running_release(machine) == VERSION
         pid = machine.shown("MainPID")
         assert machine.ok(SWITCH).startswith("Nothing to do")

@@ -40,6 +40,11 @@ def digest(check: CheckType, row: HealthCheck) -> str:
     return hashlib.sha256(gojson.encode([row.service_id, replace(check, check_id=row.check_id)])).hexdigest()[:32]
 
 
+def inherited_key(check_id: str) -> str:
+    """Return what replaces the digest for a status from Consul, whose API does not show a check's definition."""
+    return f"id:{check_id}"
+
+
 class SavedStatuses:
     """Saves and restores the check statuses of one registry.
 
@@ -77,14 +82,17 @@ class SavedStatuses:
     def claim_status(self, check: CheckType, row: HealthCheck) -> str | None:
         """Return the saved status of a check that the agent runs, if any. It is unconfirmed until the first result."""
         pending_status = self._unconfirmed_statuses.pop(row.check_id, None)
-        if check.ttl > 0 or (pending_status is None and not self._loaded_statuses):
+        inherited_status = self._loaded_statuses.get(inherited_key(row.check_id))
+        if check.ttl > 0:
+            return inherited_status  # there is no run to wait for: it lasts for one TTL
+        if pending_status is None and not self._loaded_statuses:
             return None
         key = digest(check, row)
         status: str | None
         if pending_status is not None and pending_status[0] == key:
             status = pending_status[1]
         else:
-            status = self._loaded_statuses.get(key)
+            status = self._loaded_statuses.get(key, inherited_status)
         if status is None or self._clock.boottime() - self._loaded_at > AGE_S_MAX:
             return None
         self._unconfirmed_statuses[row.check_id] = key, status

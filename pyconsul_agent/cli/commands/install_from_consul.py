@@ -15,6 +15,8 @@ import pwd
 from contextlib import chdir
 from pathlib import Path
 
+from pyconsul_agent.agent.checks.saved_statuses import inherited_key
+from pyconsul_agent.agent.persist import STATUSES_FILE, encode_statuses, read_boot_id
 from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.operator import Snapshots
 from pyconsul_agent.app.preflight import check_options
@@ -31,6 +33,7 @@ from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.systemd import NAME
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE
+from pyconsul_agent.env.durable import atomic_file
 from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
@@ -79,6 +82,7 @@ def run(context: Context) -> int:
         _prepare_service(context, switch)
     if switch.options.server:  # as late as possible, so that the evidence is fresh
         install_switch.prepare_server(context, switch.options, replaces_consul=True)
+    _save_check_statuses(context, switch)
     return _replace_consul(context)
 
 
@@ -228,6 +232,19 @@ def _drop_in_text(consul: RunningConsul) -> str:
         *consul.settings["[Service]"],
     ]
     return "".join(f"{line}\n" for line in lines)
+
+
+def _save_check_statuses(context: Context, switch: Switch) -> None:
+    """Let the agent start with the statuses of Consul's checks. A critical one would end the sessions that name it."""
+    env = context.make_env()
+    try:
+        checks = operator_client(context, switch.options).json(call(LocalAgent.checks))
+        if statuses := {inherited_key(check_id): check["Status"] for check_id, check in checks.items()}:
+            with atomic_file(str(switch.data_dir / STATUSES_FILE)) as file:
+                os.fchown(file.fileno(), switch.consul.uid, switch.consul.gid)
+                file.write(encode_statuses(env.clock.wall_ns(), read_boot_id(env.files), statuses))
+    except (APIError, SetupError, OSError) as error:
+        context.print_error(f"Warning: this node's checks will be critical until their next result: {error}")
 
 
 def _replace_consul(context: Context) -> int:

@@ -2,11 +2,12 @@
 
 import asyncio
 import errno
+import json
 
 import pytest
 
-from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, RESTORED_OUTPUT
-from pyconsul_agent.agent.persist import STATUSES_FILE
+from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, RESTORED_OUTPUT, inherited_key
+from pyconsul_agent.agent.persist import STATUSES_FILE, encode_statuses, read_boot_id
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -143,6 +144,27 @@ def test_failed_status_write_leaves_no_stale_status(trouble):
         await asyncio.sleep(8)
         disk.full = trouble == "read-only"
         await restart(run)
+        assert set((await check_statuses(run)).values()) == {"critical"}
+
+    with_web(scenario)
+
+
+def test_statuses_from_consul_last_until_the_first_result_or_for_one_ttl():
+    async def scenario(run, web):
+        await registered_and_passing(run)
+        for name in ("heartbeat", "failing"):
+            await register(run, "check", {"name": name, "ttl": "10s"})
+        await run.nodes["client1"].stop()
+        files = SimFiles(run.nodes["client1"].host.disk)
+        inherited = {"service:web": "passing", "heartbeat": "warning", "failing": "critical"}
+        statuses = {inherited_key(check_id): status for check_id, status in inherited.items()}
+        written_ns = json.loads(files.read(f"{DATA_DIR}/{STATUSES_FILE}"))["Written"]
+        content = encode_statuses(written_ns, read_boot_id(files), statuses)
+        files.write_atomic(f"{DATA_DIR}/{STATUSES_FILE}", content)
+        web.status = 500
+        await restart(run)
+        assert await check_statuses(run) == inherited
+        await asyncio.sleep(11)
         assert set((await check_statuses(run)).values()) == {"critical"}
 
     with_web(scenario)
