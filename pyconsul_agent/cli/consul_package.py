@@ -14,6 +14,7 @@ from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.failures import Failure
 
 PACKAGE = "consul"
+USER = "consul"
 DIVERTED_SUFFIX = ".dpkg-pyconsul"
 
 

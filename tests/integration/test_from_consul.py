@@ -322,7 +322,9 @@ def test_server_goes_back_to_consul_and_switches_again_despite_kills(site):
     machine = site.leader_last()[1]
     for line in ("pyconsul leave", "pyconsul install -remove", "rm -r /opt/consul/raft /opt/consul/raft.consul"):
         assert line in GUIDE
+    machine.run("userdel --force consul")  # as a purge does while the agent is stopped
     machine.ok(f"sudo {ADMIN} pyconsul leave && sudo pyconsul install -remove")
+    machine.ok("dpkg -i --force-confold /srv/consul.deb && ! id pyconsul")
     machine.ok("rm -rf /opt/consul/raft /opt/consul/raft.consul && systemctl enable --now consul")
     wait_for(lambda: any(row["Version"] == "1.16.4" for row in site.get("operator/autopilot/health")["Servers"]))
     site.until_voters(3)

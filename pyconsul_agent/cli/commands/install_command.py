@@ -26,7 +26,7 @@ OWN_FLAGS = (
         "remove",
         "bool",
         "Stop the agent and delete its unit. The data, the configuration and the system user are kept. After "
-        "-from-consul, Consul gets its unit back.",
+        "-from-consul, Consul gets its unit and its user back.",
     ),
     Flag("wait", "duration", "How long to wait for the agent and its cluster.", "2m"),
 )

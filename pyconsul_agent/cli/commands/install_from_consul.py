@@ -12,7 +12,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
-from contextlib import chdir
+from contextlib import chdir, suppress
 from pathlib import Path
 
 from pyconsul_agent.agent.checks.saved_statuses import inherited_key
@@ -41,6 +41,7 @@ from pyconsul_agent.state.migration import uncertain_features
 from pyconsul_agent.version import consul_release
 
 UNCHANGED = "Error: nothing was changed"
+ROOT_LINE = "User=root"
 VERSION_FILE = "reported-version.hcl"
 VERSION_REASON = (
     "Servers that report a later version turn virtual IPs on for good, and Consul 1.10 and earlier could not come back."
@@ -195,9 +196,9 @@ def _prepare_service(context: Context, switch: Switch) -> None:
     consul_package.protect_files()
 
 
-def _find_account() -> pwd.struct_passwd | None:
+def _find_account(name: str = NAME) -> pwd.struct_passwd | None:
     try:
-        return pwd.getpwnam(NAME)
+        return pwd.getpwnam(name)
     except KeyError:
         return None
 
@@ -211,9 +212,25 @@ def _make_twin_account(consul: RunningConsul) -> None:
         grp.getgrnam(NAME)
     except KeyError:
         systemd.run_program("groupadd", "--system", "--non-unique", f"--gid={consul.gid}", NAME)
+    _add_user(NAME, consul.uid, consul.gid, install.DATA_DIR)
+
+
+def _remove_twin_account(data_dir: Path) -> None:
+    """Delete the service's user, and give Consul's back if a purge has deleted it. Raises Failure.
+
+    The twin keeps `userdel consul` from deleting Consul's group. The package then cannot create its user again.
+    """
+    if (twin := _find_account()) is None:
+        return
+    if pwd.getpwuid(twin.pw_uid).pw_name == NAME and not _find_account(consul_package.USER):
+        _add_user(consul_package.USER, twin.pw_uid, twin.pw_gid, data_dir)
+    systemd.run_program("userdel", "--force", NAME)  # other programs may run with its ID
+
+
+def _add_user(name: str, uid: int, gid: int, home: Path) -> None:
     systemd.run_program(
-        "useradd", "--system", "--non-unique", f"--uid={consul.uid}", f"--gid={consul.gid}", "--no-create-home",
-        f"--home-dir={install.DATA_DIR}", "--shell=/usr/sbin/nologin", NAME,
+        "useradd", "--system", "--non-unique", f"--uid={uid}", f"--gid={gid}", "--no-create-home",
+        f"--home-dir={home}", "--shell=/usr/sbin/nologin", name,
     )  # fmt: skip
 
 
@@ -227,7 +244,7 @@ def _drop_in_text(consul: RunningConsul) -> str:
         "[Service]",
         f"# {install.DATA_DIR} is a link to Consul's data directory.",
         "StateDirectory=",
-        *([] if consul.uid else ["User=root", f"Group={consul.gid}"]),
+        *([] if consul.uid else [ROOT_LINE, f"Group={consul.gid}"]),
         *([f"SupplementaryGroups={' '.join(other_groups)}"] if other_groups else []),
         *consul.settings["[Service]"],
     ]
@@ -297,6 +314,11 @@ def give_back(context: Context) -> int:
     consul_package.release_files()
     data_dir = install.DATA_DIR.resolve()
     Conversion(str(data_dir)).forget_last_seen()
+    if ROOT_LINE not in systemd.CONSUL_DROP_IN.read_text(errors="replace").splitlines():
+        _remove_twin_account(data_dir)
+    (install.CONFIG_DIR / VERSION_FILE).unlink(missing_ok=True)
+    with suppress(OSError):  # it has the operator's files
+        install.CONFIG_DIR.rmdir()
     if install.DATA_DIR.is_symlink():
         install.DATA_DIR.unlink()
     systemd.CONSUL_DROP_IN.unlink()
