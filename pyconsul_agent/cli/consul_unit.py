@@ -162,8 +162,9 @@ def install_placeholder() -> None:
     systemd.run_program("systemctl", "daemon-reload")
 
 
-def start_placeholder() -> None:
-    """Replace the failure that `kill` has left with a running placeholder. Raises Failure."""
+def follow_agent() -> None:
+    """Start the placeholder. At a boot, it then starts with the agent, so that can be disabled. Raises Failure."""
+    systemd.run_program("systemctl", "disable", UNIT)
     systemd.run_program("systemctl", "start", "--no-block", UNIT)
 
 

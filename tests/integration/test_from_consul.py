@@ -280,6 +280,7 @@ def test_it_is_an_ordinary_installation(site):
     pid = machine.shown("MainPID")
     machine.ok("sudo pyconsul install && sudo pyconsul troubleshoot -wait 60s && systemctl reload consul")
     assert machine.shown("MainPID") == pid
+    assert "consul.service" not in machine.ok("ls /etc/systemd/system/multi-user.target.wants").split()
     with site.undisturbed("restart", machine):
         machine.ok("systemctl restart pyconsul")
 
@@ -313,7 +314,7 @@ def test_server_reboots_and_saves_a_backup_that_restores(site):
     machine.boot()
     site.until_voters(3)
     backups = wait_for(lambda: machine.run("ls /var/lib/pyconsul/backups/*.backup").stdout.split(), "a backup")
-    machine.ok("consul kv delete precious")
+    machine.ok("systemctl reload consul && consul kv delete precious")
     machine.ok(f"sudo {ADMIN} pyconsul snapshot restore -backup-key-file /var/lib/pyconsul/backup.key {backups[-1]}")
     assert machine.ok("consul kv get precious") == "1"
 

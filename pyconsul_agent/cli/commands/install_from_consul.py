@@ -239,6 +239,7 @@ def _drop_in_text(consul: RunningConsul) -> str:
     lines = [
         f"# Written by `pyconsul install -from-consul`, from the settings of {consul_unit.UNIT}.",
         "[Unit]",
+        f"Wants={consul_unit.UNIT}",
         *consul.settings["[Unit]"],
         "",
         "[Service]",
@@ -278,7 +279,7 @@ def _replace_consul(context: Context) -> int:
             consul_unit.kill()  # a unit that wants Consul may have started it again
             systemd.run_program("systemctl", "restart", "--no-block", systemd.UNIT)
         systemd.run_program("systemctl", "enable", systemd.UNIT)
-        consul_unit.start_placeholder()
+        consul_unit.follow_agent()
         try:
             outcome = install.wait_until_healthy(context, options, None)
         except Failure as failure:
