@@ -54,6 +54,14 @@ def test_later_install_keeps_the_flags_of_consul(tmp_path, monkeypatch):
     assert systemd.installed_unit().flags == (*inherited_flags, *standard_flags, "-node=new")
 
 
+def test_new_installation_does_not_inherit_the_settings_of_an_earlier_switch(tmp_path, monkeypatch):
+    fake_system(tmp_path, monkeypatch)
+    systemd.CONSUL_DROP_IN.touch()
+    code, _, err = command("install", "-bind=10.0.0.9")
+    assert code == 1 and "install -remove" in err
+    assert not systemd.UNIT_FILE.exists()
+
+
 @pytest.mark.parametrize("words", [("-from-consul", "-server"), ("-from-consul", "-remove"), ("-force",)])
 def test_flags_that_would_be_ignored_are_refused(tmp_path, monkeypatch, words):
     fake_system(tmp_path, monkeypatch)
