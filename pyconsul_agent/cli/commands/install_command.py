@@ -58,7 +58,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         raise Failure(
             "Error: this machine does not use systemd: configure its init system to start `pyconsul agent` instead"
         )
-    gives_back = context.on("remove") and systemd.CONSUL_DROP_IN.exists() and not context.on("dry-run")
+    gives_back = context.on("remove") and systemd.CONSUL_DROP_IN.exists()
     if context.on("from-consul") or gives_back:
         from pyconsul_agent.cli.commands import install_from_consul
 

@@ -309,6 +309,12 @@ def _stop_and_convert(context: Context) -> None:
 
 def give_back(context: Context) -> int:
     """Remove the service and undo the switch, except for a server's data. Raises Failure and OSError."""
+    if context.on("dry-run"):
+        context.print_line(
+            f"Would stop the agent, delete {systemd.UNIT_FILE}, and give Consul its unit and its user back. "
+            f"The data in {install.DATA_DIR.resolve()} would be kept."
+        )
+        return 0
     if systemd.installed_text():
         install.delete_unit()
     consul_unit.remove_placeholder()

@@ -62,6 +62,15 @@ def test_new_installation_does_not_inherit_the_settings_of_an_earlier_switch(tmp
     assert not systemd.UNIT_FILE.exists()
 
 
+def test_dry_run_of_the_removal_says_that_consul_gets_its_unit_back(tmp_path, monkeypatch):
+    fake_system(tmp_path, monkeypatch)
+    assert command("install", "-bind=10.0.0.9")[0] == 0
+    systemd.CONSUL_DROP_IN.touch()
+    code, out, _ = command("install", "-remove", "-dry-run")
+    assert code == 0 and "give Consul its unit" in out
+    assert systemd.UNIT_FILE.exists() and systemd.CONSUL_DROP_IN.exists()
+
+
 @pytest.mark.parametrize("words", [("-from-consul", "-server"), ("-from-consul", "-remove"), ("-force",)])
 def test_flags_that_would_be_ignored_are_refused(tmp_path, monkeypatch, words):
     fake_system(tmp_path, monkeypatch)
