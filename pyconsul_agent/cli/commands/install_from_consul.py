@@ -113,12 +113,22 @@ def _check(context: Context) -> Switch:
         reports_old_version = _is_old_consul(context, api)
         problem = _list_incompatibilities(context, api, options)
     except (APIError, SetupError, DecodeError, OSError) as error:
-        problem = f"nothing can be checked ({error}). With ACLs, set CONSUL_HTTP_TOKEN_FILE to a management token"
+        problem = f"nothing can be checked ({error}). {access_advice(options)}"
     if problem and not context.on("force"):
         raise Failure(f"{UNCHANGED}, because {problem}. -force switches this machine anyway")
     if options.server:
         install_switch.wait_for_spare_quorum(context, options, replaces_consul=True)
     return Switch(consul=consul, options=options, data_dir=data_dir, unit=unit, reports_old_version=reports_old_version)
+
+
+def access_advice(options: Options) -> str:
+    """Return what the operator may have to set so that the agent answers."""
+    if options.ports.http <= 0:
+        return (
+            "The agent serves only HTTPS: set CONSUL_HTTP_ADDR, CONSUL_CACERT and whatever else the `consul` command "
+            "needs, after `sudo`"
+        )
+    return "With ACLs, set CONSUL_HTTP_TOKEN_FILE to a management token"
 
 
 def _read_configuration(context: Context, consul: RunningConsul) -> tuple[Options, list[str]]:

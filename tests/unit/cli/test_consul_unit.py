@@ -3,8 +3,10 @@
 import pytest
 
 from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.commands.install_from_consul import access_advice
 from pyconsul_agent.cli.consul_unit import inherited_settings
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.config.options import Options, Ports
 from tests.unit.cli.systemd_support import PROGRAM, command, fake_system
 
 UNIT_TEXT = """# /etc/systemd/system/consul.service
@@ -69,6 +71,11 @@ def test_dry_run_of_the_removal_says_that_consul_gets_its_unit_back(tmp_path, mo
     code, out, _ = command("install", "-remove", "-dry-run")
     assert code == 0 and "give Consul its unit" in out
     assert systemd.UNIT_FILE.exists() and systemd.CONSUL_DROP_IN.exists()
+
+
+def test_advice_names_the_address_if_the_agent_serves_only_https():
+    assert "CONSUL_HTTP_ADDR" in access_advice(Options(ports=Ports(http=-1, https=8501)))
+    assert "CONSUL_HTTP_ADDR" not in access_advice(Options())
 
 
 @pytest.mark.parametrize("words", [("-from-consul", "-server"), ("-from-consul", "-remove"), ("-force",)])
