@@ -11,7 +11,7 @@ from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_er
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedCluster
+from pyconsul_agent.ops.cluster.recovery.saved_cluster import SavedState
 from pyconsul_agent.structs.enrollment import SERVER
 from pyconsul_agent.structs.snapshot import SHARED_KEY_NAME
 
@@ -30,32 +30,33 @@ def run_verify(context: Context, arguments: Sequence[str]) -> int:
     ):
         keys = read_backup_keys(context)
     with fail_on_os_error(f"Error reading {path}: "), fail_on_error(f"Error: {path} cannot be restored", DecodeError):
-        saved_cluster = SavedCluster(env.files, path, keys)
-    servers = sum(machine.role == SERVER for machine in saved_cluster.machines.values())
+        saved = SavedState(env.files, path, keys)
     saved_time = "unknown"
-    if saved_cluster.saved_ms:
-        saved_time = f"{datetime.fromtimestamp(saved_cluster.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
-    rows = [
-        ["Saved", saved_time],
-        ["Index", str(saved_cluster.meta.index)],
-        ["Datacenter", saved_cluster.trust.datacenter],
-        ["Servers", str(servers)],
-        ["Other machines", str(len(saved_cluster.machines) - servers)],
-        *([name, str(count)] for name, count in saved_cluster.counts.items()),
-    ]
+    if saved.saved_ms:
+        saved_time = f"{datetime.fromtimestamp(saved.saved_ms // 1000, UTC):%Y-%m-%d %H:%M:%S} UTC"
+    rows = [["Saved", saved_time], ["Index", str(saved.meta.index)]]
+    if (trust := saved.trust_if_enrolled) is not None:
+        servers = sum(machine.role == SERVER for machine in saved.machines.values())
+        rows += [
+            ["Datacenter", trust.datacenter],
+            ["Servers", str(servers)],
+            ["Other machines", str(len(saved.machines) - servers)],
+        ]
+    rows += [[name, str(count)] for name, count in saved.counts.items()]
     context.print_line(columnize(rows))
-    if saved_cluster.lacks_connect_ca:
+    if saved.lacks_connect_ca:
         return context.print_error(
             f"Error: {path} cannot be restored completely: its Connect CA is encrypted, and {SHARED_KEY_NAME} is not "
             "next to the file"
         )
-    context.print_line(f"\n{path} can be restored.")
+    method = " with `snapshot restore`. Its cluster is not enrolled" if trust is None else ""
+    context.print_line(f"\n{path} can be restored{method}.")
     return 0
 
 
 VERIFY = Command(
     "consul backup verify [options] FILE",
-    "Checks that an enrolled cluster can be restored from a backup or snapshot. It decrypts the file and loads its "
+    "Checks that a cluster can be restored from a backup or snapshot. It decrypts the file and loads its "
     "whole state into memory, as a restore does. It contacts no agent and writes nothing, so it is safe anywhere.",
     run_verify,
     (BACKUP_KEY_FILE_FLAG,),

@@ -81,18 +81,15 @@ class Archive:
             state.clear()
 
 
-class SavedCluster(Archive):
-    """A verified backup or plain snapshot of an enrolled cluster. Blocks, and raises OSError or DecodeError."""
+class SavedState(Archive):
+    """A verified backup or plain snapshot of any cluster. Blocks, and raises OSError or DecodeError."""
 
     def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
         super().__init__(files, path, keys)
         tables = stream.read(self.state())[0].tables
-        if (trust_entry := TRUST.entry(tables)) is None:
-            raise DecodeError(
-                "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
-            )
+        trust_entry = TRUST.entry(tables)
         try:
-            self.trust = TRUST.codec.decode(trust_entry.value)
+            self.trust_if_enrolled = None if trust_entry is None else TRUST.codec.decode(trust_entry.value)
         except ValueError as error:
             raise DecodeError(f"the snapshot's trust record is unreadable: {error}") from None
         self.machines = {machine.name.lower(): machine for machine in MACHINES.values(tables)}
@@ -122,6 +119,18 @@ class SavedCluster(Archive):
                 f"{error}: replace {key_path}, or move it away and pass -skip-encrypted-ca to get a new Connect CA"
             ) from None
         return partial(archived_ca.decrypted_state, key)
+
+
+class SavedCluster(SavedState):
+    """The saved state of an enrolled cluster. Blocks, and raises OSError or DecodeError."""
+
+    def __init__(self, files: Files, path: str, keys: Sequence[bytes]) -> None:
+        super().__init__(files, path, keys)
+        if self.trust_if_enrolled is None:
+            raise DecodeError(
+                "the snapshot's cluster was not founded with -init: run `agent -init`, then `snapshot restore`"
+            )
+        self.trust = self.trust_if_enrolled
 
     @property
     def authorities(self) -> list[str]:

@@ -1,9 +1,11 @@
 """A server without enrollment saves backups if its configuration has a `backup` block."""
 
 import asyncio
+import io
 
 import pytest
 
+from pyconsul_agent.cli.main import main
 from pyconsul_agent.wire import backup
 from tests.support.acl_cluster import simulate
 
@@ -61,6 +63,24 @@ def test_backups_are_rotated_and_restore_and_so_does_the_one_before_a_restore():
         assert (await api.said("GET /v1/kv/precious"))[0] == 404
 
     simulate(scenario)
+
+
+def test_backup_can_be_verified_with_a_file_of_several_keys(tmp_path):
+    async def scenario(site):
+        api = await site.server(backup={"interval": "10s"})
+        await api.ok("PUT /v1/kv/precious", "1")
+        await asyncio.sleep(30)
+        name = backups(api)[-1]
+        (tmp_path / "copy").write_bytes(files_of(api).read(f"{DATA}/backups/{name}"))
+        other_key = backup.encode_keys([bytes(backup.KEY_BYTES)])
+        (tmp_path / "keys").write_bytes(other_key + files_of(api).read(f"{DATA}/backup.key"))
+
+    simulate(scenario)
+    out = io.StringIO()
+    words = ["backup", "verify", f"-backup-key-file={tmp_path / 'keys'}", str(tmp_path / "copy")]
+    assert main(words, out=out, err=out, stdin=io.BytesIO(), environ={}) == 0
+    assert ["Keys", "1"] in [line.split() for line in out.getvalue().splitlines()]
+    assert "can be restored with `snapshot restore`" in out.getvalue()
 
 
 def test_new_cluster_does_not_rotate_the_backups_of_the_lost_one_away():
