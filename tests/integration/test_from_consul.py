@@ -247,7 +247,7 @@ def test_server_is_not_stopped_without_a_spare_quorum(site):
     done = machine.run(f"{SWITCH} -force -wait 1s")
     stopped.ok("systemctl kill -s CONT consul")
     site.until_voters(3)
-    assert done.returncode == 2 and f"unhealthy: {stopped.name}" in done.stderr
+    assert done.returncode == 2 and "would lose quorum" in done.stderr  # also if autopilot has removed that server
 
 
 def test_client_keeps_its_passing_checks_and_their_sessions(site):

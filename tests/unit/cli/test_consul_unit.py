@@ -4,6 +4,7 @@ import pytest
 
 from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.commands.install_from_consul import access_advice
+from pyconsul_agent.cli.commands.install_switch import missing_voters_obstacle
 from pyconsul_agent.cli.consul_unit import inherited_settings
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.config.options import Options, Ports
@@ -76,6 +77,15 @@ def test_dry_run_of_the_removal_says_that_consul_gets_its_unit_back(tmp_path, mo
 def test_advice_names_the_address_if_the_agent_serves_only_https():
     assert "CONSUL_HTTP_ADDR" in access_advice(Options(ports=Ports(http=-1, https=8501)))
     assert "CONSUL_HTTP_ADDR" not in access_advice(Options())
+
+
+@pytest.mark.parametrize(
+    ("voters", "expected_count", "is_refused"),
+    [(2, 3, True), (2, 2, False), (1, 0, False), (3, 3, False), (4, 5, False)],
+)
+def test_cluster_that_has_lost_a_voter_does_not_count_as_a_small_one(voters, expected_count, is_refused):
+    servers = [{"Voter": True}] * voters + [{"Voter": False}]
+    assert bool(missing_voters_obstacle(servers, expected_count)) == is_refused
 
 
 @pytest.mark.parametrize("words", [("-from-consul", "-server"), ("-from-consul", "-remove"), ("-force",)])
