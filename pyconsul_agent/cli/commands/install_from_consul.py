@@ -218,10 +218,6 @@ def _make_twin_account(consul: RunningConsul) -> None:
 
     Consul's own user will not do, because purging its package deletes it.
     """
-    try:
-        grp.getgrnam(NAME)
-    except KeyError:
-        systemd.run_program("groupadd", "--system", "--non-unique", f"--gid={consul.gid}", NAME)
     _add_user(NAME, consul.uid, consul.gid, install.DATA_DIR)
 
 
@@ -238,6 +234,10 @@ def _remove_twin_account(data_dir: Path) -> None:
 
 
 def _add_user(name: str, uid: int, gid: int, home: Path) -> None:
+    try:
+        grp.getgrnam(name)
+    except KeyError:
+        systemd.run_program("groupadd", "--system", "--non-unique", f"--gid={gid}", name)
     systemd.run_program(
         "useradd", "--system", "--non-unique", f"--uid={uid}", f"--gid={gid}", "--no-create-home",
         f"--home-dir={home}", "--shell=/usr/sbin/nologin", name,
