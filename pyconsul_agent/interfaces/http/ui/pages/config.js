@@ -79,7 +79,7 @@ export function configPage(page) {
 }
 
 /** The first few settings, to tell entries apart. @param {ConfigEntry} entry */
-function gist({ Kind, Name, CreateIndex, ModifyIndex, PrivateKey, ...rest }) {
+function gist({ Kind, Name, CreateIndex, ModifyIndex, Hash, PrivateKey, ...rest }) {
   return Object.entries(rest)
     .filter(([, value]) => brief(value))
     .slice(0, 3)
