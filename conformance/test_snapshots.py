@@ -22,7 +22,8 @@ pytestmark = pytest.mark.process
 
 KEYS = 300
 """More than the trailing logs of these servers, so that a newcomer needs a snapshot."""
-SERVER = ("-server", "-retry-interval=1s", "-hcl=raft_trailing_logs = 20")
+SERVER = ("-server", "-retry-interval=1s", "-hcl=raft_trailing_logs = 20", "-hcl=connect { enabled = false }")
+"""Connect would turn on virtual IPs, which the real server's release cannot store."""
 QUICK_ELECTION = "-hcl=performance { raft_multiplier = 1 }"
 """Only for a real server that votes alone: in a quorum, a stall of a second would change the leader."""
 OUR_ADDRESS, REAL_ADDRESS = "127.0.77.2", "127.0.77.3"

@@ -102,10 +102,12 @@ def lasting(question: str, answer: Any, age_s: float) -> Any:
     path = question[question.index("/") :]
     if path == ROOTS and age_s > RETIRED_ROOTS_S and "Roots" in answer:
         answer = answer | {"Roots": [root for root in answer["Roots"] if root["Active"]]}
-    if path == "/v1/acl/policies" and isinstance(answer, list):  # a leader adds this one if it is missing
-        answer = [policy for policy in answer if policy["Name"] != "builtin/global-read-only"]
     if path.startswith("/v1/changes"):
-        return answer.get("Changes", answer)
+        answer = answer.get("Changes", answer)
+    if path in ("/v1/acl/policies", "/v1/changes?kind=acl") and isinstance(answer, list):
+        answer = [row for row in answer if row.get("Name") != "builtin/global-read-only"]  # a leader adds it
+    if path.startswith("/v1/changes"):
+        return answer
     return answer if path.startswith(NEVER_REWRITTEN) else without(answer, ("Output", "ModifyIndex", "LastContact"))
 
 

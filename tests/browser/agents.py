@@ -25,7 +25,8 @@ CUSTOM_UI_CONFIG = """ui_config {
     dashboard_url_templates { service = "https://graphs.example.com/d/{{Service.Name}}?dc={{Datacenter}}" }
 }"""
 """Of server2's web interface."""
-SETTINGS = f"connect {{ enabled = true }} {HISTORY}"
+SETTINGS = f"disable_kv_key_validation = true {HISTORY}"
+"""The pages must also handle the odd keys that an older cluster may have stored."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -114,7 +114,7 @@ guarded("a tree whose values are not kept cannot be undone, and the page names t
   await open(page, "kv/unkept/");
   await press(lineOf(page, "2 keys deleted"), "Undo");
   await page.locator(".plan li", { hasText: "unkept/a" }).getByText("value not kept").waitFor();
-  assert.deepEqual(await page.locator("dialog button").allTextContents(), ["Close"]);
+  assert.deepEqual(await page.locator("dialog button").allTextContents(), ["the whole store", "Close"]);
 });
 
 guarded("a deleted key is found by the search and in the history", async (page) => {

@@ -50,7 +50,7 @@ UNREADABLE = {
     "broken": (b'{"services": [', "failed to parse {path}: unexpected end of JSON input"),
     "unknown key": (b'{"servr": true}', "invalid config key servr"),
     "huge": (b'{"log_level":"' + b"x" * (5 << 20) + b'"}', "{path} is larger than"),
-    "not UTF-8": (b'{"datacenter": "\x81\x82"}', "failed to parse {path}: line 1: byte 0x81 is not UTF-8"),
+    "not UTF-8": (b'{"datacenter": "\x81\x82"}', "failed to parse {path}: line 1: not valid UTF-8 or UTF-16"),
     "deep": (b'{"services":' + b"[" * 200_000, "failed to parse {path}: "),
     "cyclic": (cycle, "Open failed on {path}. open {path}: too many levels of symbolic links"),
     "a value": (b'{\n"retry_interval": "5x"}', 'time: unknown unit "x" in duration "5x" ({path}:2)'),

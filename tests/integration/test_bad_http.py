@@ -72,7 +72,7 @@ ANSWERS = {
     "bad flags": ("PUT", "/v1/kv/x?flags=abc", b"", 500, b'strconv.ParseUint: parsing "abc": invalid syntax', ""),
     "huge flags": ("PUT", f"/v1/kv/x?flags={'9' * 400}", b"", 500, b"value out of range", ""),
     "bad cas": ("PUT", "/v1/kv/x?cas=-1", b"", 500, b"strconv.ParseUint: parsing", ""),
-    "a session that is none": ("PUT", "/v1/kv/x?acquire=me", b"", 500, b"UUID must be 36 characters", ""),
+    "a session that is none": ("PUT", "/v1/kv/x?acquire=me", b"", 500, b"invalid session", ""),
     "unknown path": ("GET", "/v1/nothing", b"", 404, b"", ""),
     "unknown method": ("BREW", "/v1/kv/x", b"", 405, b"method BREW not allowed", ""),
     "HEAD": ("HEAD", "/v1/kv/x", b"", 405, b"", ""),

@@ -102,7 +102,7 @@ def test_reload_removes_only_the_checks_that_the_code_has_dropped(consul, master
     assert consul.send("PUT", "/v1/agent/check/register", added).status == 200
     deploy(master, tmp_path, "checks=checks", "checks=checks[:1]")
     remaining = set(consul.client.agent.checks()) - {"service:stock"}
-    assert remaining == {"service:shop", "service:shop:1", "_service_maintenance:shop", "added"}
+    assert remaining == {"service:shop", "service:shop:2", "_service_maintenance:shop", "added"}
 
 
 @pytest.mark.parametrize("arguments", ['id="shop-2"', 'id="shop-2", port=81'])

@@ -33,10 +33,11 @@ import ast, asyncio, sys, types
 from pathlib import Path
 import pyconsul_agent.app.process
 from pyconsul_agent.app import preload
-from pyconsul_agent.config.options import Options
+from pyconsul_agent.config.options import ACL, Options
 
 preload.DELAY_S = 0
-asyncio.run(preload.preload(Options(server=sys.argv[1] == "server"), types.SimpleNamespace(debug=len)))
+options = Options(server=sys.argv[1] == "server", acl=ACL(enabled=True), enable_syslog=True)
+asyncio.run(preload.preload(options, types.SimpleNamespace(debug=len)))
 """
 UNREACHED_SCRIPT = """
 for name, module in list(sys.modules.items()):
