@@ -57,7 +57,7 @@ RUN cd /tmp/docker \
 # check would recompile it. Importing the modules as root caches their bytecode in the image.
 RUN PYTHONDONTWRITEBYTECODE= /opt/pyconsul/bin/python3 -c 'import concurrent.futures.thread, ctypes, secrets, \
 encodings.ascii, encodings.idna, http.client, shutil, \
-pyconsul_agent.cli.container.main, pyconsul_agent.app.process, pyconsul_agent.server.node, pyconsul_agent.server.recovery, \
+pyconsul_agent.cli.container.main, pyconsul_agent.app.process, pyconsul_agent.server.node, pyconsul_agent.server.membership.recovery, \
 re2, pyconsul_agent.interfaces.ipc.server, pyconsul_agent.cli.main, pyconsul_agent.cli.commands.agent, pyconsul_agent.cli.commands.healthcheck'
 ENV PYCONSUL_PRELOAD=0 \
     PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox \

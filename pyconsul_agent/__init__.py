@@ -12,12 +12,19 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from pyconsul_agent.api.acl import ACL, Grants
-    from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Link, Policy, Role, Token
-    from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
+    from pyconsul_agent.api.balancing.discovery import Address
+    from pyconsul_agent.api.balancing.resolver import ServiceResolver
     from pyconsul_agent.api.calls import Options, ReadOptions
-    from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
-    from pyconsul_agent.api.changes import (
+    from pyconsul_agent.api.client import BlockingClient, Client
+    from pyconsul_agent.api.connect.service import ServiceTLS
+    from pyconsul_agent.api.connection import Connection
+    from pyconsul_agent.api.consul import Consul
+    from pyconsul_agent.api.durations import Duration
+    from pyconsul_agent.api.endpoints.acl import ACL, Grants
+    from pyconsul_agent.api.endpoints.acl_rows import AuthMethod, BindingRule, Link, Policy, Role, Token
+    from pyconsul_agent.api.endpoints.agent import LocalAgent, LocalHealth, Member
+    from pyconsul_agent.api.endpoints.catalog import Catalog, CatalogService, NodeServices
+    from pyconsul_agent.api.endpoints.changes import (
         Change,
         ChangedField,
         ChangeOptions,
@@ -27,14 +34,17 @@ if TYPE_CHECKING:
         RollbackStep,
         Version,
     )
-    from pyconsul_agent.api.checks import Check, CheckOptions, ProbeOptions
-    from pyconsul_agent.api.client import BlockingClient, Client
-    from pyconsul_agent.api.connect.service import ServiceTLS
-    from pyconsul_agent.api.connection import Connection
-    from pyconsul_agent.api.consul import Consul
-    from pyconsul_agent.api.discovery import Address
-    from pyconsul_agent.api.durations import Duration
-    from pyconsul_agent.api.elections import Election
+    from pyconsul_agent.api.endpoints.checks import Check, CheckOptions, ProbeOptions
+    from pyconsul_agent.api.endpoints.events import Event, Events
+    from pyconsul_agent.api.endpoints.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
+    from pyconsul_agent.api.endpoints.kv import KV
+    from pyconsul_agent.api.endpoints.kv_calls import Entry, Expiry
+    from pyconsul_agent.api.endpoints.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
+    from pyconsul_agent.api.endpoints.operator import Keyring, Operator, RaftServer, Snapshots
+    from pyconsul_agent.api.endpoints.peerings import Peering, Peerings
+    from pyconsul_agent.api.endpoints.queries import PreparedQuery, Queries, QueryOptions, QueryResult
+    from pyconsul_agent.api.endpoints.sessions import Session, Sessions
+    from pyconsul_agent.api.endpoints.txn import Txn, TxnResult
     from pyconsul_agent.api.errors import (
         ACLDisabled,
         APIError,
@@ -56,26 +66,16 @@ if TYPE_CHECKING:
         TransactionFailed,
         UnknownDatacenter,
     )
-    from pyconsul_agent.api.events import Event, Events
-    from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
-    from pyconsul_agent.api.kv import KV
-    from pyconsul_agent.api.kv_calls import Entry, Expiry
     from pyconsul_agent.api.live_settings import LiveSettings
-    from pyconsul_agent.api.locks import Lock
-    from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
+    from pyconsul_agent.api.locking.elections import Election
+    from pyconsul_agent.api.locking.locks import Lock
     from pyconsul_agent.api.operations import Awaited, Blocking
-    from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
-    from pyconsul_agent.api.peerings import Peering, Peerings
-    from pyconsul_agent.api.queries import PreparedQuery, Queries, QueryOptions, QueryResult
-    from pyconsul_agent.api.registration import Registration
-    from pyconsul_agent.api.resolver import ServiceResolver
     from pyconsul_agent.api.rows import Document
     from pyconsul_agent.api.services import Service
-    from pyconsul_agent.api.sessions import Session, Sessions
+    from pyconsul_agent.api.serving.registration import Registration
+    from pyconsul_agent.api.serving.web_service import WebService
     from pyconsul_agent.api.transport import Reply
     from pyconsul_agent.api.transports.lanes import Limits
-    from pyconsul_agent.api.txn import Txn, TxnResult
-    from pyconsul_agent.api.web_service import WebService
     from pyconsul_agent.embed.agent import Agent
     from pyconsul_agent.embed.cluster import Cluster
     from pyconsul_agent.embed.trace import RecordedRequest
@@ -190,45 +190,45 @@ __all__ = [  # noqa: RUF022
 ]
 
 _NAMES_BY_MODULE = {
-    "api.acl": "ACL Grants",
-    "api.acl_rows": "AuthMethod BindingRule Link Policy Role Token",
-    "api.agent": "LocalAgent LocalHealth Member",
+    "api.endpoints.acl": "ACL Grants",
+    "api.endpoints.acl_rows": "AuthMethod BindingRule Link Policy Role Token",
+    "api.endpoints.agent": "LocalAgent LocalHealth Member",
     "api.calls": "Options ReadOptions",
-    "api.catalog": "Catalog CatalogService NodeServices",
-    "api.changes": "Change ChangedField ChangeOptions Changes ConfigVersion Rollback RollbackStep Version",
-    "api.checks": "Check CheckOptions ProbeOptions",
+    "api.endpoints.catalog": "Catalog CatalogService NodeServices",
+    "api.endpoints.changes": "Change ChangedField ChangeOptions Changes ConfigVersion Rollback RollbackStep Version",
+    "api.endpoints.checks": "Check CheckOptions ProbeOptions",
     "api.client": "BlockingClient Client",
     "api.connect.service": "ServiceTLS",
     "api.connection": "Connection",
     "api.consul": "Consul",
-    "api.discovery": "Address",
+    "api.balancing.discovery": "Address",
     "api.durations": "Duration",
-    "api.elections": "Election",
+    "api.locking.elections": "Election",
     "api.errors": (
         "ACLDisabled APIError BadRequest LockConflict LockLost LockTimeout NoAnswer NoLeader NotFound "
         "PermissionDenied RateLimited RequestFailed RequestTimeout TokenNotFound TooLarge TransactionFailed "
         "UnknownDatacenter ChangesGone NoInstance"
     ),
-    "api.events": "Event Events",
-    "api.health": "Health HealthCheck Instance Node ServiceInfo Status",
-    "api.kv": "KV",
-    "api.kv_calls": "Entry Expiry",
+    "api.endpoints.events": "Event Events",
+    "api.endpoints.health": "Health HealthCheck Instance Node ServiceInfo Status",
+    "api.endpoints.kv": "KV",
+    "api.endpoints.kv_calls": "Entry Expiry",
     "api.live_settings": "LiveSettings",
-    "api.locks": "Lock",
-    "api.mesh": "CA ConfigEntries Intention Intentions Leaf Root",
+    "api.locking.locks": "Lock",
+    "api.endpoints.mesh": "CA ConfigEntries Intention Intentions Leaf Root",
     "api.operations": "Awaited Blocking",
-    "api.operator": "Keyring Operator RaftServer Snapshots",
-    "api.peerings": "Peering Peerings",
-    "api.queries": "PreparedQuery Queries QueryOptions QueryResult",
-    "api.registration": "Registration",
-    "api.resolver": "ServiceResolver",
+    "api.endpoints.operator": "Keyring Operator RaftServer Snapshots",
+    "api.endpoints.peerings": "Peering Peerings",
+    "api.endpoints.queries": "PreparedQuery Queries QueryOptions QueryResult",
+    "api.serving.registration": "Registration",
+    "api.balancing.resolver": "ServiceResolver",
     "api.rows": "Document",
     "api.services": "Service",
-    "api.sessions": "Session Sessions",
+    "api.endpoints.sessions": "Session Sessions",
     "api.transport": "Reply",
     "api.transports.lanes": "Limits",
-    "api.txn": "Txn TxnResult",
-    "api.web_service": "WebService",
+    "api.endpoints.txn": "Txn TxnResult",
+    "api.serving.web_service": "WebService",
     "embed.agent": "Agent",
     "embed.cluster": "Cluster",
     "embed.trace": "RecordedRequest",

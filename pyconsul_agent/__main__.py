@@ -13,14 +13,14 @@ gc.set_threshold(100_000)  # short commands exit before the first collection; ag
 atexit.register(gc.freeze)  # skip the final collection, which takes a tenth of a short command's time
 
 if sys.argv[1:2] == ["agent"]:
-    # Consul survives these signals. The first two stay pending until the agent can act on them (`env.signals`).
+    # Consul survives these signals. The first two stay pending until the agent can act on them (`env.daemon.signals`).
     for _name in ("SIGHUP", "SIGUSR1", "SIGALRM", "SIGVTALRM", "SIGXCPU", "SIGIO", "SIGPWR"):
         if hasattr(_signal, _name):
             _signal.signal(getattr(_signal, _name), lambda *_: None)  # SIG_IGN would be inherited by checks
     if hasattr(_signal, "pthread_sigmask"):
         _signal.pthread_sigmask(_signal.SIG_BLOCK, (_signal.SIGHUP, _signal.SIGUSR1))
     try:
-        from pyconsul_agent.env.allocator import choose_allocator
+        from pyconsul_agent.env.daemon.allocator import choose_allocator
     except ModuleNotFoundError:
         pass  # `main` fails on the same dependency, and says how to install it
     else:

@@ -18,11 +18,11 @@ from pyconsul_agent.env.gc_pause import pause_gc
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul, ServiceTLS, tls
-    from pyconsul_agent.api.elections import BlockingElection as Election
-    from pyconsul_agent.api.kv import BlockingKV as KV
+    from pyconsul_agent.api.endpoints.kv import BlockingKV as KV
     from pyconsul_agent.api.live_settings import BlockingLiveSettings as LiveSettings
-    from pyconsul_agent.api.locks import BlockingLock as Lock
-    from pyconsul_agent.api.registration import BlockingRegistration as Registration
+    from pyconsul_agent.api.locking.elections import BlockingElection as Election
+    from pyconsul_agent.api.locking.locks import BlockingLock as Lock
+    from pyconsul_agent.api.serving.registration import BlockingRegistration as Registration
     from pyconsul_agent.embed.blocking import Agent, Cluster, Service
 
 __all__ = [
@@ -42,11 +42,11 @@ __all__ = [
 _EXPORT_SOURCES = {
     **{name: ("api.blocking", name) for name in ("Consul", "ServiceTLS", "tls")},
     **{name: ("embed.blocking", name) for name in ("Agent", "Cluster", "Service")},
-    "Election": ("api.elections", "BlockingElection"),
+    "Election": ("api.locking.elections", "BlockingElection"),
     "LiveSettings": ("api.live_settings", "BlockingLiveSettings"),
-    "KV": ("api.kv", "BlockingKV"),
-    "Lock": ("api.locks", "BlockingLock"),
-    "Registration": ("api.registration", "BlockingRegistration"),
+    "KV": ("api.endpoints.kv", "BlockingKV"),
+    "Lock": ("api.locking.locks", "BlockingLock"),
+    "Registration": ("api.serving.registration", "BlockingRegistration"),
 }
 """The module and internal name for each export.
 

@@ -18,7 +18,7 @@ import dnslib
 
 from conformance.dns.cases import CASES, Catalog, load, make_dns_config, register
 from conformance.dns.replies import diff_reply, normalise_reply, packet, with_intended_replies
-from pyconsul_agent.env.inline import PendingResult
+from pyconsul_agent.aio.inline import PendingResult
 from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import DNSServer

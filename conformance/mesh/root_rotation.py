@@ -9,8 +9,8 @@ from collections import Counter
 from collections.abc import Awaitable, Callable
 
 from pyconsul_agent import Consul, Limits
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.proxy.running import Proxy, registered_config
 from tests.support.mesh import PATIENCE_S, ROTATION, can_echo, log_into, serve_application
 from tests.support.waiting import SLOWNESS, eventually

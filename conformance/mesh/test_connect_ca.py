@@ -8,7 +8,7 @@ from itertools import count
 import pytest
 
 from conformance.tls.certificates import describe
-from pyconsul_agent.env import pem
+from pyconsul_agent.tls import pem
 from tests.support.agents import Agent, Start, leader_known, member_status
 from tests.support.processes import OURS
 from tests.support.waiting import wait_for

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from pyconsul_agent.env.loop_thread import LoopThread
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
 from tests.support.agents import Agent, cluster
 from tests.support.mesh import PATIENCE_S, can_echo, serve_application
 from tests.support.processes import HTTP_PORT, OURS, ROOT

@@ -13,7 +13,7 @@ from contextlib import closing
 import pytest
 
 from conformance.mesh.sites import ADMIN_PORT, LAN_PORT, EnrolledSite, wait_until_stable
-from pyconsul_agent.env import issuing
+from pyconsul_agent.tls import issuing
 from tests.support.waiting import wait_for
 
 DB, API = 9001, 9002

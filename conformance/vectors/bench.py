@@ -12,7 +12,7 @@ from typing import Any
 
 from conformance.vectors.check_fsm import log as recorded_log
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
-from pyconsul_agent.env.defect_record import DefectRecord
+from pyconsul_agent.aio.defect_record import DefectRecord
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.interfaces.http import catalog, config, connect, coordinate, health, intention, kv, operator, query
 from pyconsul_agent.interfaces.http import session as sessions
@@ -23,9 +23,7 @@ from pyconsul_agent.interfaces.http.params import Defaults
 from pyconsul_agent.interfaces.http.server.message import Request
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules, Target
 from pyconsul_agent.interfaces.http.server.routes import RouteTable
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.ca.duty import CADuty
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints import catalog as rpc_catalog
 from pyconsul_agent.server.endpoints import config_entry as rpc_config
 from pyconsul_agent.server.endpoints import connect as rpc_connect
@@ -41,6 +39,8 @@ from pyconsul_agent.server.endpoints.shared import DistanceSorter
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import unguarded_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state.store import Store
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from conformance.vectors.bench import Bench, RecordedLog
 from conformance.vectors.case import Case, assert_same, load
 from conformance.vectors.check_calls import select_check
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLAuthMethodListStub, ACLPolicyListStub, ACLTokenListStub
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest

@@ -17,7 +17,7 @@ from conformance.vectors import check_rpc_connections as vectors_rpc_connections
 from conformance.vectors import check_rpc_subscribe as vectors_rpc_subscribe
 from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.wire import netrpc

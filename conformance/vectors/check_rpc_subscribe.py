@@ -18,8 +18,8 @@ from conformance.vectors.case import Case, assert_same, load
 from conformance.vectors.check_rpc_connections import World
 from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.server.directory import ServerDirectory
-from pyconsul_agent.server.streaming import Streaming
+from pyconsul_agent.server.grpc.streaming import Streaming
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.structs.catalog import NodeService, Weights

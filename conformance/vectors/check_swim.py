@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from conformance.vectors.case import Case, Mismatch, Skip, assert_same, assert_true, load
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
 from pyconsul_agent.swim.config import LAN

@@ -23,7 +23,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import missing_permission
 from pyconsul_agent.acl.rules import NAMED_RESOURCES, READ
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 
 Filter = Callable[[Any, Authorizer], tuple[Any, bool]]
 """A function that returns the visible part of a reply, and whether anything was removed."""

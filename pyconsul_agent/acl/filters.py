@@ -31,7 +31,7 @@ from pyconsul_agent.acl.visible import (
     can_see_txn_result,
     visible_rows,
 )
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenListStub
 from pyconsul_agent.structs.acl_requests import ACLTokenBatchResponse, ACLTokenListResponse, ACLTokenResponse
 from pyconsul_agent.structs.catalog import NodeServiceList

@@ -15,7 +15,7 @@ from pyconsul_agent.acl.templates import (
     render,
     service_identity_rules,
 )
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.base import unix_ns

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.errors import Forbidden, RPCError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 if TYPE_CHECKING:  # agents without ACLs never import this module
     from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken

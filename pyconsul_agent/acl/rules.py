@@ -18,9 +18,9 @@ import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import DEPTH_MAX, Block, Item, parse, position
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 
 
 class ACLSettings(Record, kw_only=True):

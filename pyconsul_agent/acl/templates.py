@@ -6,7 +6,7 @@ The templates use Go's `{{.Name}}` placeholder syntax, because API clients can r
 from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.go.gotypes import quote
 
 _NAME_PLACEHOLDER = '"{{.Name}}'

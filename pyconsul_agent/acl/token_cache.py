@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Generic, TypeVar
 
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.primitives.bounded import BoundedCache
 
 ValueT = TypeVar("ValueT")
 

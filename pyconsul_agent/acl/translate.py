@@ -10,10 +10,10 @@ import re
 from collections.abc import Iterator, Sequence
 from itertools import pairwise
 
-from pyconsul_agent import patterns
 from pyconsul_agent.acl.rules import CHARACTERS_MAX, NAMED_RESOURCES, json_to_hcl_items
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.hcl import Block, Item, parse
 

@@ -6,8 +6,8 @@ import random
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.agent.delegate import Delegate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Forbidden
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import COORDINATE_UPDATE

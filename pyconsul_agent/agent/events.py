@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.record import Record
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.member import UserEvent
 from pyconsul_agent.wire.go.regexp import BadRegexp, Budget, compile_regexp

@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from itertools import count
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.cloud_join import without_secrets
 
 FIRST_JOIN_S = 10.0

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Callable
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.registry import Registry
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.agent.services.registry import Registry
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import run_all
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, format_os_error
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.methods import ORDER_FINISH, ORDER_TAKE
 from pyconsul_agent.structs.node_operations import (
     DEREGISTER,

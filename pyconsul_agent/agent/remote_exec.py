@@ -19,11 +19,11 @@ from collections.abc import Awaitable, Callable
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.events import Event
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Files, Process
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_APPLY, KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest, KVSRequest

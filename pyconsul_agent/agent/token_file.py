@@ -10,10 +10,10 @@ import asyncio
 import json
 from collections.abc import Callable
 
-from pyconsul_agent import patterns
 from pyconsul_agent.acl.own_tokens import TOKEN_KIND_BY_NAME, OwnTokens
 from pyconsul_agent.env.base import Blocking, Files
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.primitives import patterns
 
 FILE_NAME = "acl-tokens.json"
 RECOVERY_FILE_NAME = "recovery.token"

@@ -14,9 +14,9 @@ from http import HTTPStatus
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from pyconsul_agent.api.calls import Call, Query, encode_body, request_target
+from pyconsul_agent.api.endpoints.hidden_results import HiddenResults
+from pyconsul_agent.api.endpoints.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.errors import TokenNotFound, error_for_response
-from pyconsul_agent.api.hidden_results import HiddenResults
-from pyconsul_agent.api.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
 from pyconsul_agent.env import boot_clock
 
@@ -58,7 +58,7 @@ class Caller:
         return await self.send(call.method, target, call.body, timeout_s, **_drop_none(token=call.token))
 
     async def pause(self, seconds: float) -> None:
-        from pyconsul_agent.env.timeouts import sleep  # synchronous programs should not import asyncio
+        from pyconsul_agent.aio.timeouts import sleep  # synchronous programs should not import asyncio
 
         await sleep(seconds)
 

@@ -12,8 +12,8 @@ from urllib.parse import quote, urlencode
 
 from pyconsul_agent.api.connection import validate_token
 from pyconsul_agent.api.durations import Duration, duration_text, to_seconds
+from pyconsul_agent.api.endpoints.peer_reads import peer_reader
 from pyconsul_agent.api.errors import APIError, BadName, NotFound, error_for_response
-from pyconsul_agent.api.peer_reads import peer_reader
 from pyconsul_agent.api.transport import NOT_FOUND, Reply
 
 T = TypeVar("T", covariant=True)

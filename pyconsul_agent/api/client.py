@@ -6,8 +6,6 @@ import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
 
-from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.api.agent import LocalAgent, check_definitions, service_definition
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -20,19 +18,27 @@ from pyconsul_agent.api.calls import (
     read_call,
     validate_unsigned,
 )
-from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, Follower, read_changes
-from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration, to_seconds
-from pyconsul_agent.api.elections import BlockingElection, Election
-from pyconsul_agent.api.events import Events
-from pyconsul_agent.api.health import Health, Instance, read_instances
-from pyconsul_agent.api.holds import SIGTERM_GRACE_S, LockHold, LockSettings
-from pyconsul_agent.api.kv import KV, BlockingKV
-from pyconsul_agent.api.kv_calls import KV_PATH, Entry
+from pyconsul_agent.api.endpoints.acl import ACL
+from pyconsul_agent.api.endpoints.agent import LocalAgent, check_definitions, service_definition
+from pyconsul_agent.api.endpoints.catalog import Catalog
+from pyconsul_agent.api.endpoints.changes import Change, ChangeOptions, Changes, Follower, read_changes
+from pyconsul_agent.api.endpoints.checks import Check
+from pyconsul_agent.api.endpoints.events import Events
+from pyconsul_agent.api.endpoints.health import Health, Instance, read_instances
+from pyconsul_agent.api.endpoints.kv import KV, BlockingKV
+from pyconsul_agent.api.endpoints.kv_calls import KV_PATH, Entry
+from pyconsul_agent.api.endpoints.mesh import CA, ConfigEntries, Intentions
+from pyconsul_agent.api.endpoints.operator import Operator, Snapshots
+from pyconsul_agent.api.endpoints.peerings import Peerings
+from pyconsul_agent.api.endpoints.queries import Queries
+from pyconsul_agent.api.endpoints.sessions import Sessions
+from pyconsul_agent.api.endpoints.txn import Txn, TxnResult, transaction
 from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
-from pyconsul_agent.api.locks import BlockingLock, Lock
-from pyconsul_agent.api.mesh import CA, ConfigEntries, Intentions
+from pyconsul_agent.api.locking.elections import BlockingElection, Election
+from pyconsul_agent.api.locking.holds import SIGTERM_GRACE_S, LockHold, LockSettings
+from pyconsul_agent.api.locking.locks import BlockingLock, Lock
+from pyconsul_agent.api.locking.semaphores import SemaphoreHold
 from pyconsul_agent.api.operations import (
     Awaited,
     Blocking,
@@ -46,14 +52,8 @@ from pyconsul_agent.api.operations import (
     operation,
     watching,
 )
-from pyconsul_agent.api.operator import Operator, Snapshots
-from pyconsul_agent.api.peerings import Peerings
-from pyconsul_agent.api.queries import Queries
-from pyconsul_agent.api.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.rows import first_item_parser
-from pyconsul_agent.api.semaphores import SemaphoreHold
-from pyconsul_agent.api.sessions import Sessions
-from pyconsul_agent.api.txn import Txn, TxnResult, transaction
+from pyconsul_agent.api.serving.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.watching import Watch, wait_text
 
 P = ParamSpec("P")

@@ -10,9 +10,9 @@ from typing import Annotated, Any, Generic, Literal, TypeGuard, TypeVar, Union, 
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import ReadOptions
+from pyconsul_agent.api.endpoints.kv_calls import Entry, is_url_safe_key, read_key
 from pyconsul_agent.api.errors import PermissionDenied, TokenNotFound
 from pyconsul_agent.api.extras import require_extra
-from pyconsul_agent.api.kv_calls import Entry, is_url_safe_key, read_key
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.errors import ConfigError
 

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.calls import PARSE_ERRORS, ReadOptions
 from pyconsul_agent.api.durations import Duration, to_seconds
+from pyconsul_agent.api.endpoints.kv_calls import Entry, read_tree
 from pyconsul_agent.api.errors import RequestFailed, is_passing
 from pyconsul_agent.api.jobs import Job, LatestValueQueue, call_back, check_callback
-from pyconsul_agent.api.kv_calls import Entry, read_tree
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import shielded

@@ -7,7 +7,7 @@ import socket
 from urllib.parse import urlsplit
 
 from pyconsul_agent.api.connection import Connection
-from pyconsul_agent.env.loopback import can_listen_on
+from pyconsul_agent.env.embedded.loopback import can_listen_on
 
 
 def is_loopback(host: str) -> bool:

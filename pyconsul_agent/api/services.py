@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import check_update, deregister_call, register_call, service_definition
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.health import STATUSES, Instance, Status, read_instances, validate_status
+from pyconsul_agent.api.endpoints.agent import check_update, deregister_call, register_call, service_definition
+from pyconsul_agent.api.endpoints.checks import Check
+from pyconsul_agent.api.endpoints.health import STATUSES, Instance, Status, read_instances, validate_status
 
 LONG_TTL = "87600h"
 """A TTL that is long enough to never need renewing."""

@@ -23,7 +23,7 @@ from types import FrameType
 from typing import Any, NoReturn
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller, run_blocking
-from pyconsul_agent.api.holds import Hold
+from pyconsul_agent.api.locking.holds import Hold
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.errors import ConsulError

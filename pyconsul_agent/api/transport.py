@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from typing import Any, Protocol
 from urllib.parse import quote, unquote
 
-from pyconsul_agent import patterns
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import APIError
 from pyconsul_agent.error_codes import CODE_HEADER
+from pyconsul_agent.primitives import patterns
 
 NOT_FOUND = 404
 STREAMING_PATHS = ("/v1/agent/monitor", "/v1/agent/metrics/stream")

@@ -9,7 +9,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.primitives.backoff import backoff_s
 
 T = TypeVar("T")
 

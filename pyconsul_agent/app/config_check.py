@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.app.settings import grpc_tls_settings, tls_settings
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.secret_files import current_secrets, loaded_secrets
 from pyconsul_agent.config.sources import current_files
 from pyconsul_agent.env.base import Env, Worker
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import file_contents
 from pyconsul_agent.errors import ConfigError
+from pyconsul_agent.tls.contexts import file_contents
 
 CHECK_INTERVAL_S = 10.0
 

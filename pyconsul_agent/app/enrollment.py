@@ -7,17 +7,14 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.app.first_start import configured_seeds, create_enrollment_client
 from pyconsul_agent.app.joins import ResolveAddresses
 from pyconsul_agent.config.enrolled import check_names_unchanged, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate
 from pyconsul_agent.errors import ConfigError, Removed, RPCError, StartAgain
 from pyconsul_agent.ops.cluster.enrollment.machine.final_stop import STOPPED_FILE, with_stop_recording
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore, load_machine_key
@@ -28,13 +25,16 @@ from pyconsul_agent.ops.cluster.recovery.earlier_cluster import yield_to_older_c
 from pyconsul_agent.ops.cluster.recovery.leader_polls import LeaderPolls
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
 from pyconsul_agent.ops.cluster.recovery.surviving_node import SurvivingNode
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.structs.enrollment import SERVER, Grant, Trust
 from pyconsul_agent.structs.observations import BackupStatus, TakeoverStatus
 from pyconsul_agent.structs.recovery import RecoveryRequest, ServerReport
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.contexts import AgentTLS, IssuedCertificate
+from pyconsul_agent.tls.pem import certificates
 
 if TYPE_CHECKING:
     from pyconsul_agent.app.factories import Node

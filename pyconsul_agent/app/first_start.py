@@ -8,18 +8,16 @@ from contextlib import aclosing
 from functools import partial
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.agent.services.persist import lock_data_dir
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.app.joins import ResolveAddresses, cloud_resolver
 from pyconsul_agent.app.settings import server_config
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options, Ports
 from pyconsul_agent.config.trial import TRIAL_NOTICE
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError, DecodeError, format_os_error
-from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.ops.cluster.enrollment import reenrollment
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient, Unfit
@@ -35,8 +33,10 @@ from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Seeds
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
 from pyconsul_agent.ops.cluster.recovery.data_dir import NEXT_IDENTITY_FILE, clear_unfinished, set_aside
 from pyconsul_agent.ops.cluster.recovery.earlier_cluster import check_no_running_servers, cluster_exists_message
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import endpoint, split
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import NODE_NAME_PATTERN, SERVER, GrantRequest, Identity
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.cloud_join import is_cloud_join
 from pyconsul_agent.wire.join_token import JoinToken, parse_join_token
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 
-from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.services.local import LocalState
 from pyconsul_agent.app.host_stats import runtime_stats
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 from pyconsul_agent.version import CONSUL_REVISION

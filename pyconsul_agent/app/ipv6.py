@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.extra_binds import ANY_IPV4, NetWithExtraBinds
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.hostport import parse_ip
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import parse_ip
+from pyconsul_agent.primitives.record import replace
 
 LOOPBACK = "::1"
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.ticks import next_tick_at
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.config.options import Telemetry as TelemetryOptions
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.ticks import next_tick_at
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.monitoring.findings.overload import OverloadTracker
 from pyconsul_agent.structs.diagnosis import Diagnosis

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.app.reload import Reread
 from pyconsul_agent.config.known_address import store_address
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import format_os_error
 
 POLL_S = 0.5

@@ -10,7 +10,7 @@ import posixpath
 from collections.abc import Iterator, Mapping
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.agent.persist import validate_node_id
+from pyconsul_agent.agent.services.persist import validate_node_id
 from pyconsul_agent.agent.watches import parse_watches
 from pyconsul_agent.app.bootstrap_entries import bootstrap_entries
 from pyconsul_agent.app.files import socket_owner, unix_socket_paths
@@ -23,12 +23,12 @@ from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.config.secret_files import unavailable_secrets
 from pyconsul_agent.config.validate import ConfigWarning
 from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.daemon.syslog import facility_number
 from pyconsul_agent.env.platforms import require_unix
-from pyconsul_agent.env.syslog import facility_number
-from pyconsul_agent.env.tls import AgentTLS, load_contexts, unreadable_files
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.cluster.backup.backup_s3 import ca_file_problem, check_s3
 from pyconsul_agent.ops.monitoring.findings.certificates import CertificateInspector
+from pyconsul_agent.tls.contexts import AgentTLS, load_contexts, unreadable_files
 
 
 def check_platform(options: Options) -> None:

@@ -11,15 +11,15 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.agent.registry import Registry
-from pyconsul_agent.agent.reload import Definitions, reload_definitions, validate_definitions
+from pyconsul_agent.agent.services.registry import Registry
+from pyconsul_agent.agent.services.reload import Definitions, reload_definitions, validate_definitions
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.app.settings import request_rates
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.systemd_notify import SystemdNotifier
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -8,15 +8,15 @@ from contextlib import suppress
 
 from pyconsul_agent.agent.checks.restart_gate import RestartGate
 from pyconsul_agent.agent.checks.saved_statuses import SavedStatuses
-from pyconsul_agent.agent.persist import read_boot_id
+from pyconsul_agent.agent.services.persist import read_boot_id
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner, run_all
+from pyconsul_agent.aio.timeouts import poll_until, sleep, timeout, timeout_at
 from pyconsul_agent.app import factories
 from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.env import systemd_notify
 from pyconsul_agent.env.base import Address, Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner, run_all
-from pyconsul_agent.env.timeouts import poll_until, sleep, timeout, timeout_at
+from pyconsul_agent.env.daemon import systemd_notify
 from pyconsul_agent.errors import NetTimeout, RPCError
 from pyconsul_agent.interfaces.dns.server import DNSServer
 from pyconsul_agent.interfaces.http.server.transport import UNIX_SCHEME, HTTPServer

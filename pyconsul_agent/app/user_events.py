@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.agent.events import REMOTE_EXEC, Event, Events
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.runtime.gossip.listeners import USER_EVENT_PREFIX
 from pyconsul_agent.structs.member import UserEvent

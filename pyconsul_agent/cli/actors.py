@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.api.acl import UUID
-from pyconsul_agent.api.changes import UNKNOWN, Change
 from pyconsul_agent.api.client import BlockingClient
+from pyconsul_agent.api.endpoints.acl import UUID
+from pyconsul_agent.api.endpoints.changes import UNKNOWN, Change
 from pyconsul_agent.api.errors import APIError
 
 LOOKUPS_MAX = 200

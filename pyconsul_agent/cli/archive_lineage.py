@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import IO, Any
 
 from pyconsul_agent.cli.archives import read_archive, read_chunks
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.snapshot import ArchiveReader
 from pyconsul_agent.wire.snapshot_records import is_ca_sealed, iter_records

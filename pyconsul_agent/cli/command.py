@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, BinaryIO, NamedTuple, TextIO
 
-from pyconsul_agent import patterns
 from pyconsul_agent.cli.failures import Failure, LastRequestState
 from pyconsul_agent.cli.flags import Flag, Value, usage, usage_hint
 from pyconsul_agent.cli.terminal import RED, colorize, supports_color
+from pyconsul_agent.primitives import patterns
 
 if TYPE_CHECKING:
     from pyconsul_agent.cli.http_api import API

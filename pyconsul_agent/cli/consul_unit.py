@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 UNIT = systemd.ALIAS
 KEPT_SUFFIX = ".before-pyconsul"

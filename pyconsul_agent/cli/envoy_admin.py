@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.hostport import split
+from pyconsul_agent.primitives.hostport import split
 
 Json = Mapping[str, Any]
 

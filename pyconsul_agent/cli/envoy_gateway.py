@@ -5,13 +5,13 @@ from __future__ import annotations
 import ipaddress
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent, register_call
+from pyconsul_agent.api.endpoints.agent import LocalAgent, register_call
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.config.templates import expand
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import endpoint, split
+from pyconsul_agent.primitives.hostport import endpoint, split
 from pyconsul_agent.structs.proxy_rules import LOOPBACK, STREAM_CHECKS_FIELD, stream_check_id
 from pyconsul_agent.structs.unsupported import Unsupported
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api.mesh import ConfigEntries
+from pyconsul_agent.api.endpoints.mesh import ConfigEntries
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.http_api import API, APIError, call
 

@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.hostport import split
+from pyconsul_agent.primitives.hostport import split
 from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,

@@ -13,7 +13,7 @@ from typing import Concatenate, ParamSpec
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.ipc_client import DialFailed, IPCClient, IPCError
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.wire.ipc import ForceLeave, Join, Joined, KeyOperation, KeyringAnswer, MemberRow, Members
 
 EXIT_NOTHING_TO_SHOW = 2

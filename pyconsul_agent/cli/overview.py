@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.operator import Operator
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, Failure
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok

@@ -9,7 +9,7 @@ from pathlib import Path
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
-from pyconsul_agent.hostport import is_loopback, split
+from pyconsul_agent.primitives.hostport import is_loopback, split
 
 FILE_NAME = "recovery.token"
 DEFAULT_DATA_DIRS = ("/var/lib/pyconsul", "/data", "/consul/data", "/opt/consul")

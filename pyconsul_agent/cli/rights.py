@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.error_codes import ErrorCode, has_code
 

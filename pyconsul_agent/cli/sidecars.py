@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.errors import ConfigError
 

@@ -12,18 +12,15 @@ import random
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from contextlib import aclosing
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep, timeout, timeout_at
 from pyconsul_agent.env.base import Clock, Resolver
-from pyconsul_agent.env.certificates import request_certificate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout, timeout_at
-from pyconsul_agent.env.tls import IssuedCertificate
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError, NoServers, RPCError
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.serf.consul import parse_server
@@ -31,6 +28,9 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.connect_ca import CASignRequest, IndexedCARoots, SignedResponse
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.tls.certificates import request_certificate
+from pyconsul_agent.tls.contexts import IssuedCertificate
+from pyconsul_agent.tls.pem import certificates
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 from pyconsul_agent.wire.spiffe import Identity

@@ -9,12 +9,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.client.server_list import ServerList
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 
 LOOKUP_TIMEOUT_S = 3.0

@@ -12,13 +12,13 @@ import random
 from collections.abc import Awaitable, Callable, Collection
 from typing import TypeVar
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.senders import end_hold
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.client.leader_hint import LeaderHint
 from pyconsul_agent.client.server_list import REBALANCE_MIN_S, ServerList
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.senders import end_hold
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import (
     ConsulError,
@@ -35,8 +35,8 @@ from pyconsul_agent.errors import (
     Unsent,
     as_rpc_error,
 )
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S, LockDeadlines
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.rpc.leader_contact import LeaderContact
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.retries import LOOKUP_TIMEOUT_S, Retries, is_interruption, is_lookup

@@ -5,11 +5,11 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.client.router import Router
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.rate import TokenBucket
+from pyconsul_agent.primitives.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.relay import Relay
 from pyconsul_agent.runtime.rpc.retries import LOOKUP_METHODS, LOOKUP_TIMEOUT_S

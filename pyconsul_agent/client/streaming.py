@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NoServers, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress

@@ -9,8 +9,8 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.policies import AuthorizerCache, recovery_authorizer
 from pyconsul_agent.acl.resolved import PermissionCheck, ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.runtime.token_source import Call, TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens

@@ -8,10 +8,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from ipaddress import IPv4Address, IPv6Address, ip_network
 
-from pyconsul_agent import patterns
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import parse_ip
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.hostport import parse_ip
 
 LOOPBACK = "127.0.0.1"
 BRIDGE_NAME_PATTERN = patterns.pattern(

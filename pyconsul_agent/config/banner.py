@@ -7,7 +7,7 @@ buffered log. The modern output is `banner` followed by the log. JSON logging ha
 from __future__ import annotations
 
 from pyconsul_agent.config.options import Options, PortTLS
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 
 _BANNER_FOOTER = "\n==> Log data will now stream in as it occurs:\n\n"
 

@@ -15,7 +15,7 @@ from pyconsul_agent.config.definitions import LEGACY_SCRIPTS_KEY, SINGULAR_KEYS,
 from pyconsul_agent.config.fields import Raw
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError, multi_error
-from pyconsul_agent.record import Field, fields, replace
+from pyconsul_agent.primitives.record import Field, fields, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.wire.go.gotypes import parse_duration, quote
 from pyconsul_agent.wire.go.mapstructure import DecodeResult, unwrap_single

@@ -11,8 +11,8 @@ from pyconsul_agent.config.validate import validate
 from pyconsul_agent.env.base import Files, InterfaceAddress
 from pyconsul_agent.env.resolver import look_up
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import endpoint, split
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import endpoint, split
+from pyconsul_agent.primitives.record import replace
 
 DNS_PORT = 53
 

@@ -7,7 +7,7 @@ from typing import Any, TypeVar, cast
 
 from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import one_line
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import ServiceDefinition
 from pyconsul_agent.structs.checks import LOCAL_SCRIPTS_OFF_ERROR, CheckDefinition, CheckType, check_problem, runs_code
 from pyconsul_agent.structs.service_rules import (

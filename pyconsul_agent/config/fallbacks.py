@@ -11,9 +11,9 @@ from operator import attrgetter
 from typing import Any
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.env.certificates import HOST_PATTERN
-from pyconsul_agent.hostport import parse_ip
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.hostport import parse_ip
+from pyconsul_agent.primitives.record import Record, replace
+from pyconsul_agent.tls.certificates import HOST_PATTERN
 from pyconsul_agent.wire.cloud_join import EXEC_PREFIX, is_cloud_join
 
 DEFAULT_IF_EMPTY = (

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from types import MappingProxyType
 from typing import Any, TypedDict, TypeVar, Unpack
 
-from pyconsul_agent.record import field
+from pyconsul_agent.primitives.record import field
 
 T = TypeVar("T")
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import is_ip
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.hostport import is_ip
 from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, HTTPS, SERVER
 
 NAMES_MAX = 32

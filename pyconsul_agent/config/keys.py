@@ -9,7 +9,7 @@ from typing import Any
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.secret_files import FILE_SUFFIX, SECRET_KEYS
-from pyconsul_agent.record import Record, fields
+from pyconsul_agent.primitives.record import Record, fields
 
 TYPE_NAMES = {
     "text": "string",

@@ -13,7 +13,7 @@ import msgspec
 from pyconsul_agent.config.addresses import LOOPBACK, is_container_bridge, is_private
 from pyconsul_agent.config.options import KnownAddress, Options
 from pyconsul_agent.env.base import Files, InterfaceAddress
-from pyconsul_agent.hostport import is_loopback, parse_ip, split
+from pyconsul_agent.primitives.hostport import is_loopback, parse_ip, split
 
 ADDRESS_FILE = "enrollment.address"
 FILE_BYTES_MAX = 64 * 1024

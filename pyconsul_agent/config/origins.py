@@ -11,9 +11,9 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record, field
 
 LOCATIONS_MAX = 4
 """The maximum number of locations added to one line of an error."""

@@ -9,7 +9,7 @@ from collections import ChainMap, deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.wire.go.gotypes import quote
 
 NESTING_MAX = 32

@@ -15,7 +15,7 @@ from pyconsul_agent.config.addresses import PRIVATE_NETWORKS
 from pyconsul_agent.config.template_language import Functions, Refused, as_text, render
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 

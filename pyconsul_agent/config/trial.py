@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 
 from pyconsul_agent.config.options import Addresses, BackupOptions, ExternalCheckOptions, Options
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 
 LOOPBACK = "127.0.0.1"
 TRIAL_NOTICE = (

@@ -7,22 +7,22 @@ from functools import cached_property, partial
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
 
+from pyconsul_agent.aio.timeouts import timeout as time_limit
+from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.caller import Caller
-from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.connection import validate_token
 from pyconsul_agent.api.durations import Duration, to_seconds
+from pyconsul_agent.api.endpoints.checks import Check
+from pyconsul_agent.api.endpoints.health import Status
+from pyconsul_agent.api.endpoints.kv import KV
 from pyconsul_agent.api.errors import no_response_error
-from pyconsul_agent.api.health import Status
-from pyconsul_agent.api.kv import KV
-from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.services import LONG_TTL, Service, register
 from pyconsul_agent.api.transport import Reply, validate_request
 from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import Member, check_descriptors
 from pyconsul_agent.embed.properties import AgentProperties
-from pyconsul_agent.env.loop_thread import LoopThread
-from pyconsul_agent.env.loopback import SHARED_ADDRESS
-from pyconsul_agent.env.timeouts import timeout as time_limit
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
+from pyconsul_agent.env.embedded.loopback import SHARED_ADDRESS
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:

@@ -7,17 +7,18 @@ from functools import cached_property, wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
 
-from pyconsul_agent.api import kv, services
+from pyconsul_agent.api import services
 from pyconsul_agent.api.caller import BlockingCaller
-from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.health import Status
+from pyconsul_agent.api.endpoints import kv
+from pyconsul_agent.api.endpoints.checks import Check
+from pyconsul_agent.api.endpoints.health import Status
 from pyconsul_agent.api.services import LONG_TTL
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.embed import agent, cluster
 from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
-from pyconsul_agent.env.loop_thread import run_blocking
+from pyconsul_agent.env.embedded.loop_thread import run_blocking
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from typing import Any, Self
 
+from pyconsul_agent.api.balancing.directory import Directory
 from pyconsul_agent.api.blocking import Consul, ServiceTLS
 from pyconsul_agent.api.caller import BlockingCaller
 from pyconsul_agent.api.client import BlockingClient
-from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.embed.properties import AgentProperties

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Self
 
+from pyconsul_agent.api.balancing.directory import Directory
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
 from pyconsul_agent.api.consul import Consul
-from pyconsul_agent.api.directory import Directory
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import Reply, Transport
 from pyconsul_agent.embed.properties import AgentProperties

@@ -8,13 +8,13 @@ from itertools import product
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
 
+from pyconsul_agent.aio.timeouts import sleep
+from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.durations import Duration, to_seconds
-from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import READY_TIMEOUT_S, Member, check_descriptors
-from pyconsul_agent.env.loop_thread import LoopThread
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
 from pyconsul_agent.errors import ConfigError, ConsulError
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.api.calls import ReadOptions
 from pyconsul_agent.api.client import Client
-from pyconsul_agent.api.health import worst_status
+from pyconsul_agent.api.endpoints.health import worst_status
 from pyconsul_agent.errors import ConsulError
 
 LINES_MAX = 50

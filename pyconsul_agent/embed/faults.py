@@ -7,10 +7,10 @@ from collections import deque
 from typing import Any
 
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.link_faults import Link, Network, PartyNet, SingleLinkNet
+from pyconsul_agent.env.embedded.link_faults import Link, Network, PartyNet, SingleLinkNet
 from pyconsul_agent.env.real import new_seed
 from pyconsul_agent.errors import StorageError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 

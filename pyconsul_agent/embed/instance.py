@@ -14,6 +14,7 @@ from contextlib import ExitStack
 from typing import Any, TypeVar
 
 from pyconsul_agent.agent.watches import WatchResponse
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.preflight import check_platform
 from pyconsul_agent.config.build import check
@@ -25,12 +26,11 @@ from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.embed.faults import Machine
 from pyconsul_agent.embed.trace import Trace
 from pyconsul_agent.env.base import Blocking, Env, NoHost, Worker
-from pyconsul_agent.env.external_work import track_external_work
-from pyconsul_agent.env.loop_thread import FastForwardClock, FastForwardLoop
+from pyconsul_agent.env.embedded.external_work import track_external_work
+from pyconsul_agent.env.embedded.loop_thread import FastForwardClock, FastForwardLoop
 from pyconsul_agent.env.real import RealFiles, real_env
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.storage import RaftStorage, SqliteRaftStorage
 from pyconsul_agent.structs.base import duration

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.api.balancing.discovery import Address as Address
 from pyconsul_agent.api.connection import Connection, from_environment
-from pyconsul_agent.api.discovery import Address as Address
 from pyconsul_agent.embed.member import Member
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import dialable_host
+from pyconsul_agent.primitives.hostport import dialable_host
 
 UNIX_SCHEME = "unix://"
 

@@ -10,13 +10,13 @@ from urllib.parse import quote, urlsplit
 from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connection import Connection, from_environment, validate_token
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.kv_calls import EXPIRY_PATH, TXN
+from pyconsul_agent.api.endpoints.kv_calls import EXPIRY_PATH, TXN
 from pyconsul_agent.api.transport import NOT_FOUND, Reply, request_timeout
 from pyconsul_agent.api.transports.blocking import HTTPTransport
 from pyconsul_agent.embed.agent import Agent
 from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
-from pyconsul_agent.env.loop_thread import LoopThread
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
 from pyconsul_agent.errors import ConfigError, ConsulError
 
 REQUEST_TIMEOUT_S = 15.0

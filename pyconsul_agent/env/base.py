@@ -23,7 +23,7 @@ from typing import Protocol, TypeVar
 
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 
 T = TypeVar("T")
 ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)

@@ -9,11 +9,11 @@ from contextlib import nullcontext
 from itertools import zip_longest
 from typing import Any
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Net, Resolver, open_stream
 from pyconsul_agent.env.resolver import as_ip_address
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError, NetTimeout
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 
 NEXT_ADDRESS_DELAY_S = 0.3
 """How long an attempt may be pending before the next address is tried too. Go waits as long for the other family."""

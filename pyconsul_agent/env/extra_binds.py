@@ -9,8 +9,8 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Address, Datagrams, Listener, Net
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import NetError
 
 ANY_IPV4 = "0.0.0.0"  # noqa: S104 - compared, not bound

@@ -8,7 +8,7 @@ from typing import Any, NoReturn, cast
 
 from pyconsul_agent.env.base import Address, Datagrams, Env, Net, Resolver
 from pyconsul_agent.errors import DialError, NetError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 
 NETWORK_DISABLED_ERROR = "network access is disabled during a trial restore"
 

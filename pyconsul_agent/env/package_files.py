@@ -10,8 +10,8 @@ from pathlib import Path
 PACKAGE_DIR = Path(__file__).parents[1]
 UI_DIR = "interfaces/http/ui"
 PYTHON_WORKER = "agent/checks/python_worker.py"
-AWS_LOOKUP = "env/aws_lookup.py"
-S3_PROGRAM = "env/s3_program.py"
+AWS_LOOKUP = "env/aws/lookup.py"
+S3_PROGRAM = "env/aws/s3_program.py"
 PROGRAMS = (PYTHON_WORKER, AWS_LOOKUP, S3_PROGRAM)
 """Files that the agent runs as child processes, and never imports."""
 _DEFINE_MODULE = """\

@@ -16,12 +16,12 @@ import sys
 import weakref
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import KillCallback, ProcessResult
 from pyconsul_agent.env.descriptors import check_room
 from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.env.process_groups import has_live_members, kill_group
-from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 
 READ_BYTES = 64 * 1024
 BURST_BYTES_MAX = 1024 * 1024

@@ -12,9 +12,9 @@ import socket
 import threading
 from functools import lru_cache
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.hostport import parse_ip
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.hostport import parse_ip
 
 PARSED_HOSTS_MAX = 256
 LOOKUPS_MAX = 128

@@ -12,7 +12,7 @@ from typing import Any
 
 from pyconsul_agent.errors import ConsulError, DecodeError, RPCError
 from pyconsul_agent.fsm.unknown import NotApplied, decode_noting_losses, type_name
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.state import (
     config_entry,
     coordinate,

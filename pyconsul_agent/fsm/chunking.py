@@ -12,7 +12,7 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.raft import ChunkInfo
 
 CHUNKS_MAX = 65_536

@@ -16,7 +16,7 @@ from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.fsm.chunking import UNKNOWN_KEY, ChunkAssembler
 from pyconsul_agent.fsm.proposed import ProposedRequests
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 from pyconsul_agent.state import dropped_data, kv
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, MESH_TOPOLOGY
 from pyconsul_agent.state.recorder import Recorder

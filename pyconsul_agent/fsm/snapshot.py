@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 from pyconsul_agent.errors import DecodeError, StateTooLarge
 from pyconsul_agent.fsm.chunking import ChunkAssembler
 from pyconsul_agent.fsm.unknown import type_name
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state import config_entry, dropped_data, gateway, node_index, virtual_ip
 from pyconsul_agent.state.imports import checks_of
 from pyconsul_agent.state.key_expiry import Expiry

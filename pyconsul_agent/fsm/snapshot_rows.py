@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.keys import SINGLETON_KEY, exact_key, row_id
 from pyconsul_agent.state.schema import Tables

@@ -10,12 +10,12 @@ from contextlib import suppress
 from typing import Any
 
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
-from pyconsul_agent.agent.central_config import CentralConfig
-from pyconsul_agent.agent.local import LocalState
-from pyconsul_agent.agent.proxy_health import Resources, with_new_health
-from pyconsul_agent.agent.proxy_watch import ProxySources, ProxyWatch
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.agent.mesh.central_config import CentralConfig
+from pyconsul_agent.agent.mesh.proxy_health import Resources, with_new_health
+from pyconsul_agent.agent.mesh.proxy_watch import ProxySources, ProxyWatch
+from pyconsul_agent.agent.services.local import LocalState
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, TokenNotFound
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.config_kinds import API_GATEWAY

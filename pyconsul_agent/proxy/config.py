@@ -8,8 +8,8 @@ from typing import Any
 from pyconsul_agent.api.connect.routes import LocalService, Upstream
 from pyconsul_agent.api.connect.sockets import Address, format_address
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import split
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import split
+from pyconsul_agent.primitives.record import Record
 
 LOOPBACK = "127.0.0.1"
 WILDCARD_ADDRESS = "0.0.0.0"  # noqa: S104 -- the public listener's default

@@ -6,20 +6,20 @@ import asyncio
 import contextlib
 import logging
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import run_until_first_done
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect.routes import LocalService
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.consul import Consul
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.registration import Registration
+from pyconsul_agent.api.serving.registration import Registration
+from pyconsul_agent.env.daemon.signals import HANGUP, PRINT_METRICS, on_signals
 from pyconsul_agent.env.descriptors import raise_limit
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.loops import loop_factory
-from pyconsul_agent.env.signals import HANGUP, PRINT_METRICS, on_signals
-from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.proxy.config import WILDCARD_ADDRESS, ProxyConfig
 from pyconsul_agent.proxy.running import Proxy, registered_config
-from pyconsul_agent.record import Record
 
 DRAIN_TIMEOUT_S = 5.0
 TTL_S = 30.0

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Self
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.contexts import ServiceContext
@@ -14,7 +15,6 @@ from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, U
 from pyconsul_agent.api.connect.sockets import Address, format_address
 from pyconsul_agent.api.errors import APIError, NoAnswer, is_passing
 from pyconsul_agent.api.transport import NOT_FOUND
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import ConfigError, ConsulError, NetError
 from pyconsul_agent.proxy.config import Listener, ProxyConfig, from_registration

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceAddress, ServiceNode
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import (

@@ -12,8 +12,8 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import fields, is_record, replace
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import fields, is_record, replace
 from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.unsupported import Unsupported
 from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp

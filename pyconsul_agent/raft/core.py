@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.errors import EnqueueTimeout, LeadershipTransferInProgress, NotLeader, RestoredWhileCommitting
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft import (
     election,
     follower,
@@ -38,7 +39,6 @@ from pyconsul_agent.raft.types import (
     Role,
     VoteRejection,
 )
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,

@@ -7,11 +7,11 @@ index instead, which may belong to an entry left by another leader.
 from __future__ import annotations
 
 from pyconsul_agent.errors import DecodeError, LeadershipLost
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft import identity, lost_writes, membership, messages
 from pyconsul_agent.raft.roles import become_follower, record_leader_contact, set_leader
 from pyconsul_agent.raft.state import PendingSnapshot, State
 from pyconsul_agent.raft.types import CompletedWork, InstallSnapshot, Role
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

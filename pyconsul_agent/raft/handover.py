@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from operator import attrgetter
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.raft import replication, transfer
 from pyconsul_agent.raft.quorum import quorum_size
 from pyconsul_agent.raft.state import Peer, State

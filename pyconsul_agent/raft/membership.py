@@ -13,12 +13,12 @@ from pyconsul_agent.errors import (
     RaftError,
     RestoredWhileCommitting,
 )
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft import lease, replication
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, servers_of, voters
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import CHANGES_QUEUED_MAX, State, Ticket
 from pyconsul_agent.raft.types import Change, Role
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, Suffrage
 from pyconsul_agent.wire import msgpack
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from operator import attrgetter
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.raft import identity, lease, messages
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower

@@ -10,6 +10,7 @@ import random
 from collections import deque
 
 from pyconsul_agent.errors import RaftError
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.log import Log
 from pyconsul_agent.raft.quorum import voters
@@ -25,7 +26,6 @@ from pyconsul_agent.raft.types import (
     TicketResult,
     VoteRejection,
 )
-from pyconsul_agent.record import MutableRecord, field
 from pyconsul_agent.structs.raft import (
     Configuration,
     InstallSnapshotRequest,

@@ -39,7 +39,7 @@ import enum
 from collections.abc import Mapping
 from typing import Protocol
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.raft import (
     Configuration,
     LogEntry,

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.telemetry.registry import Series
 
 LOG_INTERVAL_S = 60.0

@@ -12,8 +12,8 @@ from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText, effective_p
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenLinks
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.token_cache import RowCache
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import Forbidden
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken

@@ -10,9 +10,9 @@ from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 from pyconsul_agent.acl.resolved import PermissionCheck, PermissionRevoked, ResolvedToken, TokenResolver
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 
 RECHECK_INTERVAL_S = 1.0

@@ -22,10 +22,10 @@ from pyconsul_agent.acl.policies import AuthorizerCache, expires_ns
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken, effective_secret
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.token_cache import RowCache
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import (
     ACLsDisabled,
     ConsulError,

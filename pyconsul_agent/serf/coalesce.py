@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TypeVar
 
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 
 EffectT = TypeVar("EffectT")

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.serf.admission import same_identity
 from pyconsul_agent.serf.effects import NameLost, QueryAnswered, QueryFinished, SerfEffect
 from pyconsul_agent.swim.effects import LogLevel, Node, log_line

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent import patterns
 from pyconsul_agent.capabilities import (
     ANNOUNCED,
     ANNOUNCED_BY_CLIENTS,
@@ -16,7 +15,8 @@ from pyconsul_agent.capabilities import (
     is_pyconsul,
     parse_version,
 )
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.member import Member, MemberStatus
 
 ROLE_SERVER, ROLE_CLIENT = "consul", "node"

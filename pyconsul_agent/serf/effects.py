@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.member import MemberEvent, UserEvent
 from pyconsul_agent.swim.effects import LogLine
 from pyconsul_agent.swim.keyring import Keyring

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import EVENT_SLOTS, EVENTS_PER_SLOT_MAX, USER_EVENT_BYTES_HARD_MAX
 from pyconsul_agent.serf.effects import SerfEffect

@@ -9,7 +9,7 @@ import base64
 from collections.abc import Callable, Mapping
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.swim.keyring import Keyring, KeyringError
 from pyconsul_agent.wire.serf import KeyRequest, KeyResponse, decode_as, encode
 

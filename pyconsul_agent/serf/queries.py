@@ -10,7 +10,7 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.serf import keys
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import (

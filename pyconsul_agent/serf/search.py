@@ -9,9 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind, MemberStatus
 from pyconsul_agent.wire.known_servers import KnownServer, KnownServers

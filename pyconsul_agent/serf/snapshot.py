@@ -6,7 +6,7 @@ Protocol: docs/internals/gossip.md, section 12. Lines are batched and emitted at
 
 from __future__ import annotations
 
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.effects import AppendSnapshot, ReplaceSnapshot
 from pyconsul_agent.structs.member import Member, MemberEvent, MemberEventKind

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from functools import lru_cache
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, field, replace
+from pyconsul_agent.primitives.record import MutableRecord, field, replace
 from pyconsul_agent.serf.clock import LamportClock
 from pyconsul_agent.serf.config import INTENTS_MAX, SerfConfig
 from pyconsul_agent.structs.base import seconds

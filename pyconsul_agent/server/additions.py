@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.leader.server_health import ServerState
 from pyconsul_agent.server.peering.switch import PeeringSwitch

@@ -6,14 +6,13 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
+from pyconsul_agent.aio.defects import log_command_defect
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.defects import log_command_defect
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.config import RaftConfig
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.gossip.member import lan_pool, pool_options
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
@@ -23,17 +22,18 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress, call_timeout_for
 from pyconsul_agent.serf.consul import ACLS_OFF, ACLS_ON, ServerTags, server_tags, wan_name, wan_rules
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
+from pyconsul_agent.server.calls.write_gate import WriteGate
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.datacenters import Datacenters
-from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.evidence.collector import EvidenceCollector
 from pyconsul_agent.server.history.lifecycle import JournalLifecycle
-from pyconsul_agent.server.write_gate import WriteGate
+from pyconsul_agent.server.membership.datacenters import Datacenters
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.history import JournalHead, JournalHeadRequest
 from pyconsul_agent.structs.methods import HISTORY_HEAD
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.telemetry.net_meters import GossipMeter
+from pyconsul_agent.tls.contexts import AgentTLS
 from pyconsul_agent.version import VERSION
 
 

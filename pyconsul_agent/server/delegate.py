@@ -11,18 +11,18 @@ from pyconsul_agent.runtime.gossip.member import LanMember
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.shared_waits import SharedBlockingQueries
 from pyconsul_agent.serf.consul import wan_name
-from pyconsul_agent.server.catalog_rows import CatalogRows
+from pyconsul_agent.server.calls.dispatch import Dispatcher
+from pyconsul_agent.server.calls.metered import MeteredDispatch
+from pyconsul_agent.server.calls.write_shortcuts import ServerWrites
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.diagnosis import LeaderWatch
-from pyconsul_agent.server.directory import rpc_address, servers_by_id
-from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.gauges import ServerGauges
-from pyconsul_agent.server.metered import MeteredDispatch
+from pyconsul_agent.server.membership.directory import rpc_address, servers_by_id
 from pyconsul_agent.server.quota.enforcement import Quota
-from pyconsul_agent.server.read_shortcuts import ServerReads
+from pyconsul_agent.server.reads.catalog_rows import CatalogRows
+from pyconsul_agent.server.reads.read_shortcuts import ServerReads
 from pyconsul_agent.server.service_gauges import Gauge
 from pyconsul_agent.server.snapshots import Snapshots
-from pyconsul_agent.server.write_shortcuts import ServerWrites
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.catalog import CHECKS, NODES, SERVICES
 from pyconsul_agent.state.coordinate import COORDINATES

@@ -7,16 +7,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.primitives.record import Record, field, replace
 from pyconsul_agent.raft.types import VoteRejection
-from pyconsul_agent.record import Record, field, replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.directory import ALIVE_STATUSES, rpc_address, servers_by_id
+from pyconsul_agent.server.membership.directory import ALIVE_STATUSES, rpc_address, servers_by_id
 from pyconsul_agent.structs.diagnosis import DiagnosedServer, Diagnosis
 from pyconsul_agent.structs.raft import Configuration, LogState, Server, Suffrage
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Generic, TypeVar
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.recorder import ReplacedRow

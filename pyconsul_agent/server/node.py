@@ -9,13 +9,12 @@ from typing import Any, Generic, TypeVar
 from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import ACLS_DISABLED_ERROR
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Address, Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.env.shortcuts import has_shortcuts
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
@@ -28,41 +27,42 @@ from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.server.acl.parts import AccessControl, Admit
 from pyconsul_agent.server.additions import EnrollmentFactory, MonitoredParts, SaveBackup, ServerMonitoring
-from pyconsul_agent.server.anonymous import AgentCertificates, AnonymousService
-from pyconsul_agent.server.availability import LeaderPortWatch, StateWatch, make_leader_contact
-from pyconsul_agent.server.bootstrap import Bootstrapper, bootstrap_alone
+from pyconsul_agent.server.calls.anonymous import AgentCertificates, AnonymousService
+from pyconsul_agent.server.calls.dispatch import Dispatcher
+from pyconsul_agent.server.calls.forward import Forwarder
+from pyconsul_agent.server.calls.metered import MeteredDispatch, meter_endpoints
+from pyconsul_agent.server.calls.readiness import ServerReadiness
+from pyconsul_agent.server.calls.request_limits import RequestLimiter, RequestRates
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.core import Core, make_core
 from pyconsul_agent.server.delegate import ServerDelegate
-from pyconsul_agent.server.departure import GracefulLeave
 from pyconsul_agent.server.diagnosis import LeaderWatch, collect_inputs
-from pyconsul_agent.server.dispatch import Dispatcher
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence_risks
-from pyconsul_agent.server.drain import Drain
-from pyconsul_agent.server.forward import Forwarder
 from pyconsul_agent.server.gauges import ServerGauges, cluster_gauges
+from pyconsul_agent.server.grpc.streaming import Streaming
 from pyconsul_agent.server.leader.duties import make_autopilot, make_leader_loop
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.server_health import ServerState, states_if_fresh
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
-from pyconsul_agent.server.metered import MeteredDispatch, meter_endpoints
+from pyconsul_agent.server.membership.availability import LeaderPortWatch, StateWatch, make_leader_contact
+from pyconsul_agent.server.membership.bootstrap import Bootstrapper, bootstrap_alone
+from pyconsul_agent.server.membership.departure import GracefulLeave
+from pyconsul_agent.server.membership.drain import Drain
+from pyconsul_agent.server.membership.pools import PoolWatcher
+from pyconsul_agent.server.membership.wan_probes import WANProbes
 from pyconsul_agent.server.methods import ServerMethods, build_endpoints
 from pyconsul_agent.server.peering.switch import PeeringSwitch
-from pyconsul_agent.server.pools import PoolWatcher
 from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
 from pyconsul_agent.server.quota.enforcement import Quota
-from pyconsul_agent.server.readiness import ServerReadiness
-from pyconsul_agent.server.request_limits import RequestLimiter, RequestRates
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.restore_record import RestoreRecord
 from pyconsul_agent.server.service_gauges import Gauge, ServiceGauges
 from pyconsul_agent.server.snapshots import Snapshots
-from pyconsul_agent.server.streaming import Streaming
-from pyconsul_agent.server.wan_probes import WANProbes
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.operator import Headroom
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.telemetry.instruments import Instruments
+from pyconsul_agent.tls.contexts import AgentTLS
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")

@@ -7,13 +7,13 @@ from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.structs.raft import Configuration
+from pyconsul_agent.tls.contexts import AgentTLS
 
 RequestT = TypeVar("RequestT")
 ReplyT = TypeVar("ReplyT")

@@ -10,8 +10,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Itera
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Protocol
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Worker
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import (
     ConsulError,
     DecodeError,
@@ -21,13 +21,13 @@ from pyconsul_agent.errors import (
     RPCError,
     StateTooLarge,
 )
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink, SnapshotSource
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.server.forward import Reach, ServerLookup, reach_datacenter
+from pyconsul_agent.server.calls.forward import Reach, ServerLookup, reach_datacenter
+from pyconsul_agent.server.calls.write_gate import RESTORING_ERROR, WriteGate
 from pyconsul_agent.server.protocols import Leadership
 from pyconsul_agent.server.quota.oversized import snapshot_too_large
-from pyconsul_agent.server.write_gate import RESTORING_ERROR, WriteGate
 from pyconsul_agent.state.dropped_data import LOSS_KEY_PREFIX
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import Duration, duration

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from pyconsul_agent.env.timeouts import timeout_at
+from pyconsul_agent.aio.timeouts import timeout_at
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
 

@@ -11,17 +11,17 @@ import contextlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.exit_codes import EXIT_RESTART
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.server.node import ServerNode

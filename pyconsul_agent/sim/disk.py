@@ -13,7 +13,7 @@ import posixpath
 import random
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 
 SECTOR_BYTES = 512
 DISK_BYTES = 20 << 30

@@ -8,8 +8,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Protocol, TypeVar
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Env, InterfaceAddress, KillCallback, ProcessResult, Worker
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.sim.host import LOOPBACK, SimHost, is_loopback

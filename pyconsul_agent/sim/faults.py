@@ -8,8 +8,8 @@ import random
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.record import Record
+from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.raft.memory_storage import RaftDisk
 from pyconsul_agent.sim.cluster import Cluster, Node
 from pyconsul_agent.sim.disk import SimDisk

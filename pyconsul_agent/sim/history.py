@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, Record, asdict, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, asdict, field
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.structs.requests import KVSRequest, SessionRequest

@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.env.base import Address
 from pyconsul_agent.env.net_errors import listen_failure
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.sim.disk import SimDisk
 from pyconsul_agent.sim.slow_line import SlowLine
 

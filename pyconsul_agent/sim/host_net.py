@@ -9,11 +9,11 @@ from asyncio import sslproto
 from collections.abc import Callable
 from typing import TypeVar
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address, Datagrams, Listener
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, source_failure, tls_reason
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialError, NetError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.listener import ProtocolFactory, SimListener

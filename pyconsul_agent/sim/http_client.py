@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Net, open_stream
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 RESPONSE_BYTES_MAX = 4 * 1024 * 1024
 

@@ -23,7 +23,7 @@ import struct
 from collections.abc import Callable, Coroutine
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.inline import Job
+from pyconsul_agent.aio.inline import Job
 from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState, is_dead
 
 T = TypeVar("T")
@@ -258,7 +258,7 @@ class SimLoop(asyncio.BaseEventLoop):
         return task
 
     def adopt(self, task: asyncio.Task[Any], context: contextvars.Context | None) -> None:
-        """Assign a new task or `env.inline` job to the process that created it."""
+        """Assign a new task or `aio.inline` job to the process that created it."""
         owner = CURRENT_OWNER.get() if context is None else context.get(CURRENT_OWNER)
         if is_dead(owner):
             discard_task(task)

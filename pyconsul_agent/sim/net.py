@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.sim.datagram import SimDatagrams
 from pyconsul_agent.sim.disk import SimDisk
 from pyconsul_agent.sim.host import WILDCARD_IPS, SimHost, is_loopback

@@ -16,7 +16,7 @@ from urllib.parse import quote
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.error_codes import ErrorCode, find_code
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, Node
 from pyconsul_agent.sim.history import AppliedLog, History, Operation
 from pyconsul_agent.sim.http_client import HTTPResponse, NoAnswer, request

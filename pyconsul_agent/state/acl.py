@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import Iterable
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.store import Txn

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.acl import AUTH_METHODS, BINDING_RULES, BOOTSTRAP_INDEX, POLICIES, ROLES, TOKENS
 from pyconsul_agent.state.keys import exact_key, row_id, uuid_key
 from pyconsul_agent.state.store import Store

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state import config_entry
 from pyconsul_agent.state.discovery_chain import CompileRequest, compile_chain
 from pyconsul_agent.state.schema import Tables

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TypeVar
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, service_protocol
 from pyconsul_agent.state.gateway import GATEWAY_SERVICES, gateway_prefix
 from pyconsul_agent.state.keys import exact_key, node_prefix

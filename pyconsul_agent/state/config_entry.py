@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, TypeVar, cast
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, virtual_ip
 from pyconsul_agent.state.config_errors import combine_problems
 from pyconsul_agent.state.connect_ca import TRUST_DOMAIN_INDEX

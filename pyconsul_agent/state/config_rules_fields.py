@@ -6,8 +6,8 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.state.config_errors import combine_problems, is_domain_name
 from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_entry as entries

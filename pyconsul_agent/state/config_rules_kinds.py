@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.config_errors import HTTP_METHODS, is_domain_name, meta_problems
 from pyconsul_agent.state.config_rules_fields import PORT_MAX, Problems, join_problems, tls_problems
 from pyconsul_agent.state.entry_rules import EntryRules

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.keys import SINGLETON_KEY, exact_key
 from pyconsul_agent.state.rows import delete_if_present, put_indexed
 from pyconsul_agent.state.store import Store, Txn

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import MutableRecord, Record, field, replace
+from pyconsul_agent.primitives.record import MutableRecord, Record, field, replace
 from pyconsul_agent.state.config_rules import HASH_BASED_POLICIES, normalized_weight, to_float32
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import MeshGatewayConfig, TransparentProxyConfig

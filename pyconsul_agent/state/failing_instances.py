@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold

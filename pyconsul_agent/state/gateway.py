@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.schema import MeshLink, ServiceRow, Tables
 from pyconsul_agent.state.store import Txn

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import node_index, registration, virtual_ip
 from pyconsul_agent.state.keys import kind_index_name, peer_index_name, peer_key, service_index
 from pyconsul_agent.state.registration import CHECKS, CRITICAL, LAST_EXTINCTION_INDEX, NODES, SERVICES

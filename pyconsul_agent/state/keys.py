@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import lru_cache
 
-from pyconsul_agent.patterns import pattern
+from pyconsul_agent.primitives.patterns import pattern
 from pyconsul_agent.state.table import fold, join
 
 PEERING_INDEX = "peering"

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.keys import uuid_key
 from pyconsul_agent.state.schema import Tombstone
 from pyconsul_agent.state.store import Store, Txn

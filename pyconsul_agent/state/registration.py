@@ -5,7 +5,7 @@ from __future__ import annotations
 from operator import attrgetter
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import gateway, mixed_servers, node_index, virtual_ip
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.keys import check_key, kind_index_name, node_prefix, service_index, service_key

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

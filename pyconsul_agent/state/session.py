@@ -6,7 +6,7 @@ A lock is held as long as its session exists, and a session is invalidated when 
 from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.keys import check_key, row_id, uuid_key
 from pyconsul_agent.state.schema import session_checks

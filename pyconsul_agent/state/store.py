@@ -12,7 +12,7 @@ from copy import copy
 from typing import Any, TypeVar
 
 from pyconsul_agent.lock_deadlines import LOCK_DELAY_MAX_S
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.state.changed_nodes import ChangedNodes
 from pyconsul_agent.state.key_expiry import Expiry, KeyExpiries
 from pyconsul_agent.state.keys import (

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state import intention, kv, mixed_servers, registration
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.keys import check_key, row_id, service_key

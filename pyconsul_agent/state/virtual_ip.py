@@ -7,7 +7,7 @@ in Consul.
 from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.keys import kind_index_name, service_index, service_key
 from pyconsul_agent.state.schema import ServiceRow, Tables
 from pyconsul_agent.state.store import Store, Txn

@@ -11,7 +11,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import contextmanager
 
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 
 WATCHES_PER_READ_MAX = 2048
 """The maximum number of keys that one read watches individually. Beyond that, it watches whole tables."""

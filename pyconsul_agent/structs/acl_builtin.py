@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy
 
 RESERVED_ID_PREFIX = "00000000-0000-0000-0000-0000000000"

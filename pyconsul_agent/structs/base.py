@@ -43,7 +43,7 @@ from typing import Any, NewType, TypeVar, cast, dataclass_transform
 
 import msgspec
 
-from pyconsul_agent.record import Field, Record, field, fields
+from pyconsul_agent.primitives.record import Field, Record, field, fields
 
 Duration = NewType("Duration", int)
 """A duration in whole nanoseconds, which is how Go's time.Duration is encoded."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs import config_kinds as kinds
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_kinds import ConfigEntry, entry_kind

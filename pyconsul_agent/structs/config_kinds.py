@@ -7,7 +7,7 @@ from collections.abc import Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeAlias
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import Open
 from pyconsul_agent.structs.config_entry import (
     IngressGatewayConfigEntry,

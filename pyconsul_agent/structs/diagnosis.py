@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Set
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 
 CRITICAL, WARNING, UNKNOWN = SEVERITIES = ("critical", "warning", "unknown")

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import Deferred, GoStruct, GoTime, Open, newer_field, wire
 from pyconsul_agent.structs.catalog import ServiceName
 

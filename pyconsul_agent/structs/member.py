@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 
 RESTART_TAG = "pyconsul_restart"
 """The gossip tag of an agent that is about to restart. It is hidden from member lists."""

@@ -1,7 +1,7 @@
 """The table of all RPC methods that an agent calls or serves, with one row per method.
 
-Each row has the request and reply types for callers, the routing rules for `server/dispatch.py`, and the metric to
-record. A reply without content is `Empty` (an empty map on the wire). The table is based on the observed behavior of
+Each row has the request and reply types for callers, the routing rules for `server/calls/dispatch.py`, and the metric
+to record. A reply without content is `Empty` (an empty map on the wire). The table is based on the observed behavior of
 Consul 1.10.11.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.record import Record, set_frozen_fields
+from pyconsul_agent.primitives.record import Record, set_frozen_fields
 from pyconsul_agent.structs.base import GoStruct
 from pyconsul_agent.structs.config_requests import (
     ConfigEntryDeleteResponse,
@@ -329,7 +329,7 @@ PEERING_GENERATE_TOKEN = Method("Peering.GenerateToken", PeeringRequest, str, wr
 PEERING_SIGN = Method("Peering.Sign", PeeringSignRequest, IssuedCert, write=True)
 PEERING_STATES = Method("Peering.States", DCSpecificRequest, IndexedPeerings)
 PEERING_TRUST_BUNDLES = Method("Peering.TrustBundles", ServiceSpecificRequest, IndexedMessages, where=Where.LOCAL)
-"""The `Peering` methods are pyconsul extensions. Consul uses gRPC calls, which `server/grpc_peering.py` translates."""
+"""The `Peering` methods are pyconsul extensions. Consul uses gRPC calls, which `server/grpc/peering.py` translates."""
 PREPARED_QUERY_APPLY = Method(
     "PreparedQuery.Apply", PreparedQueryRequest, str, write=True, metric="prepared-query.apply"
 )

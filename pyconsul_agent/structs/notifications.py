@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Mapping
 
-from pyconsul_agent.record import Record, field, replace
+from pyconsul_agent.primitives.record import Record, field, replace
 from pyconsul_agent.structs.base import GoStruct, newer_field, wire
 from pyconsul_agent.structs.diagnosis import WARNING
 from pyconsul_agent.structs.requests import WriteRequest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import Locality, ServiceName
 from pyconsul_agent.structs.requests import QueryMeta, WriteRequest

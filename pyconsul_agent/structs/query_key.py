@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 

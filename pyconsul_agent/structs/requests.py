@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TypeVar
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import Duration, GoStruct, duration, newer_field, seconds, wire
 from pyconsul_agent.structs.catalog import (
     GatewayService,

@@ -1,6 +1,6 @@
 """Splits work on many rows into slices, so that no request blocks the event loop.
 
-Such work is a generator (`Steps`) that yields between slices and returns its result. `env.pacing.run_paced` returns
+Such work is a generator (`Steps`) that yields between slices and returns its result. `aio.pacing.run_paced` returns
 control to the event loop at each yield, while `run_steps` runs it without pausing. Work on at most `LARGE_ROW_COUNT`
 rows never yields. Slices are counted in rows, not in time, so simulations are deterministic.
 """
@@ -12,7 +12,7 @@ from functools import cache
 from operator import attrgetter
 from typing import Any, TypeAlias, TypeVar
 
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 
 T = TypeVar("T")
 RowT = TypeVar("RowT")

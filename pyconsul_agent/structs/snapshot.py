@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.requests import SnapshotResponse
 
 SAVE, RESTORE = 0, 1

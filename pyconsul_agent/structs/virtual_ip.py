@@ -5,7 +5,7 @@ An `ip` is an offset from 240.0.0.0, as an address of 4 or 16 bytes.
 
 from __future__ import annotations
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.catalog import NodeService, ServiceName
 from pyconsul_agent.structs.requests import DCSpecificRequest

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from sortedcontainers import SortedDict
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.swim.timing import retransmit_limit
 
 QUEUE_MAX = 65_536

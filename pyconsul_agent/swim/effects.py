@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.gossip import Address, NodeState
 
 
@@ -182,5 +182,5 @@ def log_line(level: LogLevel, message: str, **pairs: object) -> LogLine:
 
 
 def log_event(name: str, /, **fields: object) -> LogLine:
-    """Build a log line for an event from the table in `env.log`."""
+    """Build a log line for an event from the table in `aio.log`."""
     return LogLine(LogLevel.INFO, "", tuple(fields.items()), event=name)

@@ -14,7 +14,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Callable, Iterator
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import SwimConfig
 from pyconsul_agent.swim.effects import Node

@@ -6,7 +6,7 @@ This module only stores the keys. The driver performs the encryption, and the ag
 from __future__ import annotations
 
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 KEY_LENGTHS = frozenset({16, 24, 32})
 KEYS_MAX = 256

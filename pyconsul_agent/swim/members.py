@@ -10,9 +10,9 @@ import random
 from collections.abc import Callable, Iterable
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.broadcast import TransmitLimitedQueue
 from pyconsul_agent.swim.config import MEMBERS_MAX, META_BYTES_MAX, SwimConfig

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import PENDING_ACKS_MAX, SwimConfig
 from pyconsul_agent.swim.effects import Effect, LogLevel, Node, PingComplete, StreamPurpose, log_event, log_line

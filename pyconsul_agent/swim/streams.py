@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.swim.config import META_BYTES_MAX, SwimConfig
 from pyconsul_agent.swim.delegate import Delegate
 from pyconsul_agent.swim.effects import (

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Literal
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 Role = Literal["server", "client"]
 Fields = Mapping[str, object]

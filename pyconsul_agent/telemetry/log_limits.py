@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.primitives.bounded import BoundedCache
 
 WINDOW_S = 60.0
 UNTHROTTLED_LINES_MAX = 10

@@ -1,4 +1,4 @@
-"""The agent's logging: structlog creates the records, and `LogStream` distributes them. Implements `env.log.Log`.
+"""The agent's logging: structlog creates the records, and `LogStream` distributes them. Implements `aio.log.Log`.
 
 ::
 
@@ -21,8 +21,8 @@ from typing import Any
 
 import structlog
 
-from pyconsul_agent.env.defect_record import DefectRecord
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.aio.defect_record import DefectRecord
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.telemetry.events import (
     DEBUG,
     ERROR,
@@ -59,7 +59,7 @@ def parse_level(text: str) -> int | None:
 
 
 class Logger(structlog.BoundLoggerBase):
-    """A structlog bound logger that implements `env.log.Log` and writes to a LogStream.
+    """A structlog bound logger that implements `aio.log.Log` and writes to a LogStream.
 
     Bound key-value pairs are added to every line.
     """

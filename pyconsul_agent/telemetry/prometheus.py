@@ -8,7 +8,7 @@ from functools import lru_cache
 from itertools import groupby
 from operator import itemgetter
 
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES
 
 Labels = tuple[tuple[str, str], ...]

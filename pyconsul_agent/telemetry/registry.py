@@ -18,7 +18,7 @@ from datetime import UTC, datetime
 from operator import mul
 from typing import Any, Protocol
 
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow, SliceClock
 
 INTERVAL_S = 10

@@ -16,7 +16,7 @@ from datetime import UTC, datetime, timedelta, tzinfo
 from json import dumps
 from typing import Literal
 
-from pyconsul_agent.record import Record as BaseRecord
+from pyconsul_agent.primitives.record import Record as BaseRecord
 from pyconsul_agent.telemetry.events import EventTexts, Line
 
 Format = Literal["modern", "classic", "json"]

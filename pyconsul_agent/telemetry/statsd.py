@@ -10,11 +10,11 @@ import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Datagrams, Net, Resolver, open_stream
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.hostport import split
+from pyconsul_agent.primitives.hostport import split
 from pyconsul_agent.telemetry.registry import Key
 
 QUEUE_MAX = 4096

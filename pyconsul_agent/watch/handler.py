@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.watch.plan import InvalidWatchError, WatchUpdate
 from pyconsul_agent.watch.shell import shell_arguments
 from pyconsul_agent.wire.go.gotypes import parse_duration

@@ -11,7 +11,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.watch import shapes
 from pyconsul_agent.wire.go import gojson
 

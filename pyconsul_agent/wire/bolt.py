@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable, Iterator
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 ReadAt = Callable[[int, int], bytes]
 """Returns up to this many bytes (second argument) from an offset (first argument) of a file."""

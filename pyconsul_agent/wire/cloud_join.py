@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.wire.redaction import redacted_url
 
 NON_SECRET_KEYS = {

@@ -23,7 +23,7 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import ServiceName
 from pyconsul_agent.structs.config_entry import ProxyConfigEntry
 from pyconsul_agent.structs.config_kinds import BOUND_API_GATEWAY, ConfigEntry, entry_kind, struct_for_kind

@@ -14,10 +14,10 @@ from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import ConsulError, DecodeError
-from pyconsul_agent.record import MutableRecord, field
-from pyconsul_agent.record import Record as BaseRecord
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import MutableRecord, field
+from pyconsul_agent.primitives.record import Record as BaseRecord
 
 A = 1
 NS = 2

@@ -8,8 +8,8 @@ correct rules hold only for marked entries. Consul and those releases ignore the
 
 from __future__ import annotations
 
-from pyconsul_agent.patterns import pattern
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.patterns import pattern
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info, encode_chunk_info

@@ -13,7 +13,7 @@ import json
 from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX, EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from typing import Any
 
-from pyconsul_agent.record import fields, is_record, set_frozen_fields
+from pyconsul_agent.primitives.record import fields, is_record, set_frozen_fields
 from pyconsul_agent.structs.base import CUSTOM_ENCODED_STRUCTS, GoStruct, Open
 from pyconsul_agent.wire.go.compiled import field_types
 

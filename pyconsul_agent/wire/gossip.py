@@ -21,7 +21,7 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, fields
+from pyconsul_agent.primitives.record import Record, fields
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, encode
 

@@ -18,7 +18,7 @@ import zlib
 from collections.abc import Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, Record, field
+from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.gossip import MessageType, convert_checked, unpack_first
 from pyconsul_agent.wire.lzw import compress, decompress

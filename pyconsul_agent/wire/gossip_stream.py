@@ -19,7 +19,7 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.wire.gossip import (
     CLASS_BY_TYPE,

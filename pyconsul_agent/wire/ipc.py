@@ -27,7 +27,7 @@ from pyconsul_agent.capabilities import (
     RELEASE_TAG,
 )
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, fields, replace
+from pyconsul_agent.primitives.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import RESTART_TAG, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, to_plain, unpack

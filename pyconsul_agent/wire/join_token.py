@@ -6,9 +6,9 @@ import base64
 import hashlib
 import zlib
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record, field
 
 FINGERPRINT_BYTES = 32
 SECRET_BYTES = 24

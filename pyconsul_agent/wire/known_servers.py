@@ -11,7 +11,7 @@ import json
 from collections.abc import Iterable
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, asdict
+from pyconsul_agent.primitives.record import Record, asdict
 
 FILE_BYTES_MAX = 64 * 1024
 

@@ -21,7 +21,7 @@ from typing import Any, TypeVar, cast
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs.base import (
     CUSTOM_CODEC_MODULE,
     CUSTOM_ENCODED_STRUCTS,

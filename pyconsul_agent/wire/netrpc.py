@@ -19,9 +19,9 @@ from typing import Generic, TypeVar
 
 import msgpack
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import UNSENT_PREFIX, DecodeError, RPCError, truncate_message
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import newer_field, wire
 from pyconsul_agent.wire.msgpack import decode, encode
 

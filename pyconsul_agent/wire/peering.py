@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import binascii
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.catalog import Locality
 from pyconsul_agent.structs.peering import (

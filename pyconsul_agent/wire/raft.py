@@ -16,9 +16,9 @@ from __future__ import annotations
 from functools import cache, lru_cache
 from typing import Any, TypeVar, cast
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, fields
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record, fields
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 
 MASK = "***"
 SECRET_CHARACTERS_MIN = 6

@@ -9,7 +9,7 @@ import zlib
 from collections.abc import Callable
 from typing import NamedTuple
 
-from pyconsul_agent.patterns import pattern
+from pyconsul_agent.primitives.patterns import pattern
 from pyconsul_agent.structs.health import EXTERNAL_CHECKS_PREFIX
 
 LOCK_FLAG_VALUES = (0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0)

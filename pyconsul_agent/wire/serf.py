@@ -23,7 +23,7 @@ from typing import Any, ClassVar, TypeVar, cast
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, pack, to_plain

@@ -11,7 +11,7 @@ text after the last space. `serf.snapshot` decides what to write, and the driver
 
 from __future__ import annotations
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 
 SNAPSHOT_CLOCK_MAX = (1 << 64) - 1
 

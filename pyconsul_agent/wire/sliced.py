@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs.requests import IndexedDirEntries
 from pyconsul_agent.structs.slices import (
     LARGE_ROW_COUNT,

@@ -9,7 +9,7 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from pyconsul_agent.record import Record, fields
+from pyconsul_agent.primitives.record import Record, fields
 from pyconsul_agent.structs.base import Duration, Float32
 from pyconsul_agent.wire.field_shapes import is_plain_struct
 from pyconsul_agent.wire.go.compiled import compile_function, field_types

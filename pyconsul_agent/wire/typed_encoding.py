@@ -17,7 +17,7 @@ import msgpack
 import msgspec
 from msgspec import Raw
 
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs.base import Float32, write_condition
 from pyconsul_agent.wire.field_shapes import is_plain_struct
 from pyconsul_agent.wire.go.compiled import FunctionsByType, compile_function, field_types

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import deque
 
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.wire.yamux_frames import (
     ACK,
     FIN,

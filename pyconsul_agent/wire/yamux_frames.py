@@ -16,7 +16,7 @@ from __future__ import annotations
 import enum
 import struct
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 HEADER = struct.Struct(">BBHII")
 VERSION = 0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.api_gateway_rules import route_services
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_api_gateway import (

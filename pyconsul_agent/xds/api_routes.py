@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.api_gateway_rules import route_hosts
 from pyconsul_agent.structs.config_api_gateway import (
     APIGatewayListener,

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination
 from pyconsul_agent.wire.go.regexp import compile_regexp

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord, field
+from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.wire.xds import (
     CLUSTERS,
     ENDPOINTS,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_agent import patterns
-from pyconsul_agent.hostport import is_ip
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.hostport import is_ip
 from pyconsul_agent.structs.config_entry import IngressService
 from pyconsul_agent.structs.config_routing import ServiceRouteDestination, ServiceRouteHTTPMatch, ServiceSplit
 from pyconsul_agent.structs.intention import IntentionHTTPHeaderPermission, IntentionHTTPPermission

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.config_routing import ServiceRouteHTTPMatch
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain, DiscoveryRoute
 from pyconsul_agent.structs.intention import Intention, IntentionHTTPPermission, IntentionPermission, needs_jwt

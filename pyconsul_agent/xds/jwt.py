@@ -17,8 +17,8 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from urllib.parse import urlsplit
 
-from pyconsul_agent.hostport import is_ip
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import is_ip
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.config_effect import unserved_features
 from pyconsul_agent.structs.config_jwt import JWKSCluster, JWTProviderConfigEntry, LocalJWKS, RemoteJWKS
 from pyconsul_agent.structs.config_options import IntentionJWTProvider, IntentionJWTRequirement

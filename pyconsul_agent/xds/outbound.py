@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import Upstream
 from pyconsul_agent.structs.config_routing import (

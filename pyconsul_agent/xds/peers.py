@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.catalog import PeeringServiceMeta, Upstream
 from pyconsul_agent.structs.discovery_chain import (

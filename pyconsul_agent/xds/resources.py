@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.config_kinds import API_GATEWAY, INGRESS_GATEWAY, TERMINATING_GATEWAY
 from pyconsul_agent.structs.peering import MESH_GATEWAY_KIND
 from pyconsul_agent.structs.unsupported import Unsupported

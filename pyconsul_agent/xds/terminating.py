@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.hostport import is_ip
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import is_ip
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.catalog import GatewayService
 from pyconsul_agent.structs.config_routing import LoadBalancer
 from pyconsul_agent.wire.xds import Document

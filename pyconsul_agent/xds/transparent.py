@@ -9,7 +9,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from pyconsul_agent.hostport import is_ip
+from pyconsul_agent.primitives.hostport import is_ip
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.central_config import OUTBOUND_PORT, TRANSPARENT
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY

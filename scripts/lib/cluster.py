@@ -16,7 +16,7 @@ from collections import defaultdict, deque
 from functools import partial
 from pathlib import Path
 
-from pyconsul_agent.env.loopback import can_listen_on
+from pyconsul_agent.env.embedded.loopback import can_listen_on
 from tests.support.environments import NoEnvironment, environment
 
 ROOT = Path(__file__).resolve().parents[2]

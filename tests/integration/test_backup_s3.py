@@ -11,8 +11,8 @@ from urllib.parse import parse_qs, unquote, urlsplit
 
 import pytest
 
+from pyconsul_agent.env.aws.s3_bucket import S3Bucket
 from pyconsul_agent.env.real_process import RealProcess
-from pyconsul_agent.env.s3_bucket import S3Bucket
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.ops.cluster.backup.backup_s3 import bucket_settings
 from tests.support.certificates import Authority, p256_key

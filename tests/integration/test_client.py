@@ -223,7 +223,7 @@ async def test_election_does_not_overwrite_unrelated_key(running):
 
 
 async def test_lock_is_acquired_despite_lost_response(consul, monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.api.holds.RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr("pyconsul_agent.api.locking.holds.RETRY_DELAY_S", 0.01)
     losses = [NoAnswer("lost")]
 
     class Losing(Consul):

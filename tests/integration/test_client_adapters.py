@@ -17,8 +17,8 @@ from pydantic_settings import BaseSettings
 from urllib3 import Retry
 
 from pyconsul_agent import ConfigError, Consul, NoAnswer, sync
-from pyconsul_agent.api import discovery
-from pyconsul_agent.env.loop_thread import LoopThread
+from pyconsul_agent.api.balancing import discovery
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
 
 URL = "http://web.service.consul"
 CONNECT_ERRORS = (httpx.ConnectError, requests.ConnectionError)

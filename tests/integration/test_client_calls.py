@@ -14,7 +14,7 @@ import pytest
 import pyconsul_agent as api
 from pyconsul_agent import Check, Txn, sync
 from pyconsul_agent.api.operations import Group
-from pyconsul_agent.env.loop_thread import LoopThread
+from pyconsul_agent.env.embedded.loop_thread import LoopThread
 from tests.support.addresses import WORKER
 from tests.support.issuer import Issuer
 from tests.support.processes import AgentProcess, words_of

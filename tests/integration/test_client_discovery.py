@@ -17,11 +17,11 @@ import requests
 from aiohttp import web
 
 from pyconsul_agent import Agent, Cluster, Consul, ConsulError, PermissionDenied, Reply, TokenNotFound, sync
-from pyconsul_agent.api import directory, discovery, tables
+from pyconsul_agent.api.balancing import directory, discovery, tables
+from pyconsul_agent.api.balancing.discovery import Attempts, Destinations
+from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES, SeenChanges
 from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.calls import read_call
-from pyconsul_agent.api.discovery import Attempts, Destinations
-from pyconsul_agent.api.seen_changes import SEEN_CHANGES, SeenChanges
 from pyconsul_agent.env import boot_clock
 from tests.support.waiting import eventually
 

@@ -16,8 +16,10 @@ from contextlib import AsyncExitStack, suppress
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockTimeout, NoAnswer, NoLeader, RequestTimeout, Txn, sync
-from pyconsul_agent.api import holds, registration, watching
+from pyconsul_agent.api import watching
 from pyconsul_agent.api.caller import run_blocking
+from pyconsul_agent.api.locking import holds
+from pyconsul_agent.api.serving import registration
 from pyconsul_agent.api.transport import is_blocking
 from pyconsul_agent.config.options import Limits
 from tests.support.fault_proxy import DAMAGES, PAUSED, REFUSALS, FaultProxy

@@ -5,7 +5,8 @@ import asyncio
 import pytest
 
 from pyconsul_agent import Cluster, Consul, LockTimeout, NoAnswer, sync
-from pyconsul_agent.api import failover, registration
+from pyconsul_agent.api import failover
+from pyconsul_agent.api.serving import registration
 from tests.support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.heavy

@@ -17,11 +17,13 @@ import requests
 from aiohttp import web
 
 from pyconsul_agent import Cluster, ConfigError, Consul, NoAnswer, PermissionDenied, WebService, sync
-from pyconsul_agent.api import discovery, registration, tables, watching, workers
+from pyconsul_agent.api import watching
+from pyconsul_agent.api.balancing import discovery, tables
+from pyconsul_agent.api.balancing.discovery import Destinations
 from pyconsul_agent.api.connection import with_fallbacks
-from pyconsul_agent.api.discovery import Destinations
+from pyconsul_agent.api.serving import registration, workers
 from pyconsul_agent.env import boot_clock
-from pyconsul_agent.env.tls_client import verify_as_go
+from pyconsul_agent.tls.client import verify_as_go
 from tests.support.agents import leader_known
 from tests.support.certificates import Authority
 from tests.support.processes import OURS

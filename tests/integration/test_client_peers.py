@@ -12,8 +12,8 @@ import pytest
 import requests
 
 from pyconsul_agent import APIError, Consul, NoInstance, sync
-from pyconsul_agent.api.discovery import ServiceName, service_name
-from pyconsul_agent.api.seen_changes import SeenChanges
+from pyconsul_agent.api.balancing.discovery import ServiceName, service_name
+from pyconsul_agent.api.balancing.seen_changes import SeenChanges
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.interfaces.http.server.message import Query
 from tests.support.waiting import wait_for

@@ -63,7 +63,7 @@ def test_environment_parsing_matches_go(tmp_path):
     (tmp_path / "system.pem").touch()
     variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_FILE": "system.pem"}
     program = (
-        "from pyconsul_agent.env.aws_lookup import go_compatible_session; session = go_compatible_session();"
+        "from pyconsul_agent.env.aws.lookup import go_compatible_session; session = go_compatible_session();"
         "print(session.get_credentials().access_key, session.get_config_variable('ca_bundle'))"
     )
     environ = {**aws_environment("http://127.0.0.1:1"), **variables, "PYTHONPATH": str(Path(__file__).parents[2])}

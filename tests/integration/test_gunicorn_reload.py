@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from pyconsul_agent.api.workers import RELOAD_WAIT_S
+from pyconsul_agent.api.serving.workers import RELOAD_WAIT_S
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 

@@ -25,7 +25,7 @@ LONG_PATH = "/v1/kv/" + 8000 * "k"
 """At the debug level, each request for it logs a long line."""
 STICKING = """
 import asyncio, pathlib, re, signal, time
-from pyconsul_agent.env import stall_watch
+from pyconsul_agent.env.daemon import stall_watch
 
 stall_watch.POLL_INTERVAL_S = 0.2
 ORDER = pathlib.Path(__file__).with_name("order")

@@ -2,7 +2,7 @@
 
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.tls import issuing
 
 ON = {"enabled": True}
 

@@ -6,13 +6,13 @@ Keys come from the seed, and server ports judge the dates of certificates by the
 import asyncio
 import json
 
-from pyconsul_agent.env.certificates import read_certificate
-from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import AgentTLS, IssuedCertificate, TLSSettings, load_contexts
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
+from pyconsul_agent.tls.certificates import read_certificate
+from pyconsul_agent.tls.contexts import AgentTLS, IssuedCertificate, TLSSettings, load_contexts
+from pyconsul_agent.tls.pem import certificates as der_of
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.acl_cluster import API, ACLCluster
 from tests.support.simulated_certificates import seeded_keys, simulated_dates

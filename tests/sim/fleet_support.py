@@ -5,7 +5,7 @@ import ssl
 
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import UNDECIDED_ERROR, Grant
 from tests.sim.enrollment_support import ROUTES, connect, is_cut

@@ -12,7 +12,7 @@ import base64
 import json
 import math
 
-from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.aio.tasks import run_all
 from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.structs.raft import Suffrage
 from tests.support.acl_cluster import API

@@ -7,7 +7,7 @@ from typing import Any
 
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.tls import issuing
 
 Json = dict[str, Any]
 HTTP_EVERYWHERE = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}

@@ -6,8 +6,8 @@ from pyconsul_agent.agent.checks.docker import DockerExecutor
 from pyconsul_agent.agent.checks.runners import CheckDependencies, Result, create_probe
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.env.base import Env, Listener, serve_streams
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.tls.contexts import AgentTLS
 
 OUTPUT_BYTES_MAX = 4096
 

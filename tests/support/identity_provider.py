@@ -9,7 +9,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, padding, utils
 
 from pyconsul_agent.env.base import stream_protocol
-from pyconsul_agent.env.pem import certificates, load_key_pair
+from pyconsul_agent.tls.pem import certificates, load_key_pair
 from tests.support.certificates import Authority
 
 HANGS = object()

@@ -16,7 +16,7 @@ from collections import Counter
 from datetime import datetime
 from typing import Any
 
-from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.aio.tasks import run_until_first_done
 from pyconsul_agent.server.history.journal import WRITE_AFTER_S
 from pyconsul_agent.server.history.lifecycle import FOLDER
 from pyconsul_agent.sim.cluster import DATA_DIR, HTTP_PORT, Cluster, ConditionNotMet, Node

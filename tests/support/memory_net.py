@@ -5,7 +5,7 @@ import gc
 import selectors
 from types import SimpleNamespace
 
-from pyconsul_agent.env.defect_record import DefectRecord
+from pyconsul_agent.aio.defect_record import DefectRecord
 from pyconsul_agent.errors import DialRefused
 
 HIGH_WATER = 64 * 1024

@@ -11,10 +11,10 @@ from urllib.parse import parse_qs, urlsplit
 
 from cryptography import x509
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.telemetry.logging import LogStream
+from pyconsul_agent.tls import issuing
 from tests.support.waiting import eventually
 
 PATIENCE_S = 60

@@ -3,11 +3,11 @@
 import asyncio
 import gc
 
+from pyconsul_agent.aio.defect_record import DefectRecord
 from pyconsul_agent.env.base import serve_streams
-from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.config import RaftConfig
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.runtime.raft.snapshots import SnapshotPolicy

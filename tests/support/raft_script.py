@@ -16,9 +16,9 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 
+from pyconsul_agent.primitives.record import MutableRecord, fields, replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Change, CompletedWork, HardState, Outgoing, Ready, Reply, Request, TicketResult
-from pyconsul_agent.record import MutableRecord, fields, replace
 from pyconsul_agent.sim.raft.invariants import HashStateMachine, InvariantChecker, Node
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,

@@ -7,7 +7,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from pyconsul_agent.app.enrollment import Enrollment
-from pyconsul_agent.env import issuing, tls
+from pyconsul_agent.tls import contexts as tls
+from pyconsul_agent.tls import issuing
 
 NO_CHECK_TIME = 0x200000
 """OpenSSL's flag that leaves dates unchecked."""

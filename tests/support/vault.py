@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.tls import issuing
 
 TOKEN = "token-of-vault"
 

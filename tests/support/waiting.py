@@ -16,7 +16,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 
 Look = Callable[[], Any]
 Errors = tuple[type[Exception], ...]

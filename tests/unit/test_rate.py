@@ -2,7 +2,7 @@
 
 from math import inf
 
-from pyconsul_agent.rate import TokenBucket
+from pyconsul_agent.primitives.rate import TokenBucket
 
 
 def test_overdrawn_bucket_reports_wait_time():

@@ -6,13 +6,13 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from pyconsul_agent import patterns
 from pyconsul_agent.acl.identities import POLICY_NAME_PATTERN, ROLE_NAME_PATTERN, is_identity_name, validate_template
 from pyconsul_agent.acl.logins.selector import Subject, selector_matches
 from pyconsul_agent.acl.templates import TEMPLATES
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.query.bexpr.expression import FilterError, compile_filter
-from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl import (
     ACLBindingRule,
     ACLNodeIdentity,

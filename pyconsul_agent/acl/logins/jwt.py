@@ -9,9 +9,9 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent import patterns
 from pyconsul_agent.acl.logins.identity import Identity
 from pyconsul_agent.acl.logins.jws import parse_json_object
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.structs.acl_logins import JWTConfig, JWTFields
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.wire.go.gotypes import quote

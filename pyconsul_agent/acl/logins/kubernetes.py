@@ -11,7 +11,7 @@ from urllib.parse import quote
 
 from pyconsul_agent.acl.logins import jws
 from pyconsul_agent.acl.logins.identity import Identity
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl_logins import KubernetesConfig, KubernetesFields, ServiceAccount
 
 REVIEWS_PATH = "/apis/authentication.k8s.io/v1/tokenreviews"

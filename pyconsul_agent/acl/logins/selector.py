@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.query.bexpr.expression import Filter, FilterError, compile_filter, parse_filter
 from pyconsul_agent.query.bexpr.grammar import And, Expression, Match, Not
-from pyconsul_agent.record import Record
 from pyconsul_agent.structs.acl_logins import JWTFields
 from pyconsul_agent.structs.base import GoStruct, wire
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.checks import CheckType, check_type_name
 from pyconsul_agent.structs.health import HealthCheck, HealthCheckDefinition

@@ -6,10 +6,10 @@ from collections.abc import Awaitable, Callable, Mapping
 from urllib.parse import urlsplit
 
 from pyconsul_agent.agent.checks.runners import Probe, Result, split_address
-from pyconsul_agent.agent.local import LocalState
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import replace
+from pyconsul_agent.agent.services.local import LocalState
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import ExposePath
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY, LOOPBACK

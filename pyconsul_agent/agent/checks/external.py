@@ -26,14 +26,14 @@ from pyconsul_agent.agent.checks.runners import (
     output_limit,
 )
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING, Thresholds
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.capabilities import VersionGate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import EXTERNAL_NODE, EXTERNAL_PROBE, HealthCheck

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.agent.checks.runners import Result
 from pyconsul_agent.agent.checks.status import CRITICAL, is_first_failure_output
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import duration, seconds
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType

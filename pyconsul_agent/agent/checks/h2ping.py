@@ -8,7 +8,7 @@ from pyconsul_agent.agent.checks.http2 import run_over_http2, split_target
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
 from pyconsul_agent.agent.outgoing.http2 import HTTP2Client
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType

@@ -9,8 +9,8 @@ import enum
 
 from pyconsul_agent.agent.checks.saved_statuses import RESTORED_OUTPUT
 from pyconsul_agent.agent.checks.status import CRITICAL
-from pyconsul_agent.agent.persist import TTLState
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.agent.services.persist import TTLState
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
 

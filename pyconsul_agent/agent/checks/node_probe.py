@@ -11,8 +11,8 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from pyconsul_agent.agent.checks.runners import CheckDependencies, Probe, Result
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Net
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DialRefused, NetError
 
 PROBE_TIMEOUT_S = 5.0

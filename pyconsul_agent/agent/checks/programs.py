@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Process, ProcessResult
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 POLL_S = 0.1
 SURVIVOR_NOTE = (

@@ -8,9 +8,9 @@ from typing import NoReturn
 from pyconsul_agent.agent.checks.runners import ALIAS_REFRESH_S, ReportCallback, Result, alias_result
 from pyconsul_agent.agent.checks.status import CRITICAL
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICE_LIST, HEALTH_NODE_CHECKS

@@ -10,8 +10,8 @@ from __future__ import annotations
 import asyncio
 
 from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX
-from pyconsul_agent.env.supervisor import Work
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.supervisor import Work
+from pyconsul_agent.aio.timeouts import timeout
 
 HOLD_S_MAX = AGE_S_MAX
 """A start can take any time, as with `auto_encrypt`. A restored status must not stay unchecked for that long."""

@@ -26,20 +26,20 @@ from pyconsul_agent.agent.checks.status import (
 )
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.outgoing.client import Client
+from pyconsul_agent.aio.defects import EXPECTED_ERRORS, log_defect
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.supervisor import is_cancelling
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Blocking, Clock, Net, Process, Resolver
-from pyconsul_agent.env.defects import EXPECTED_ERRORS, log_defect
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.resolver import resolve_port
-from pyconsul_agent.env.supervisor import is_cancelling
-from pyconsul_agent.env.timeouts import sleep, timeout
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import UnknownToken
-from pyconsul_agent.hostport import split
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
-from pyconsul_agent.record import Record, field, replace
+from pyconsul_agent.primitives.hostport import split
+from pyconsul_agent.primitives.record import Record, field, replace
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.checks import CheckType, check_kinds
 from pyconsul_agent.structs.health import HealthCheck
+from pyconsul_agent.tls.contexts import AgentTLS
 
 TIMEOUT_S = 10.0
 INTERVAL_S_MIN = 1.0

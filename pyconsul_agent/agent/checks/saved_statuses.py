@@ -15,11 +15,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 
 from pyconsul_agent.agent.checks.status import PASSING, WARNING
-from pyconsul_agent.agent.local import LocalState
-from pyconsul_agent.agent.persist import Persistence
+from pyconsul_agent.agent.services.local import LocalState
+from pyconsul_agent.agent.services.persist import Persistence
+from pyconsul_agent.aio.timeouts import sleep, timeout_at
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.timeouts import sleep, timeout_at
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.health import HealthCheck

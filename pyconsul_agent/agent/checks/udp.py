@@ -6,9 +6,9 @@ import asyncio
 
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, Probe, Result, split_address
 from pyconsul_agent.agent.checks.status import CRITICAL, PASSING
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address, Net, Resolver
 from pyconsul_agent.env.dialing import split_families
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType

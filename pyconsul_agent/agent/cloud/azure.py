@@ -18,7 +18,7 @@ from pyconsul_agent.agent.cloud.rest import (
 from pyconsul_agent.agent.cloud.settings import Settings
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 RESOURCE_MANAGER_API = Service(name="Azure Resource Manager")
 API_VERSION = "2018-10-01"

@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 
 from pyconsul_agent.agent.cloud.settings import AWS_CHOICES, Settings, effective_choice, parse_settings
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env import package_files
-from pyconsul_agent.env.aws_programs import run_program
+from pyconsul_agent.env.aws.programs import run_program
 from pyconsul_agent.env.base import Process
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.wire.cloud_join import is_cloud_join, without_secrets
 
@@ -66,7 +66,7 @@ class Discovery:
 
 
 async def aws_addresses(process: Process, environ: Mapping[str, str], settings: Settings) -> list[str]:
-    """Look up addresses for the `aws` provider by running `env.aws_lookup`. Secrets are passed on standard input."""
+    """Look up addresses for the `aws` provider by running `env.aws.lookup`. Secrets are passed on standard input."""
     addresses = await run_program(
         process,
         package_files.program_command(package_files.AWS_LOOKUP),

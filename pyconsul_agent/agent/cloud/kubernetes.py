@@ -13,11 +13,11 @@ from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
 from pyconsul_agent.agent.outgoing.providers import USER_AGENT, error_reason
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.tls.contexts import AgentTLS, CheckTLS, Contexts
 from pyconsul_agent.wire.go.gotypes import parse_bool
 
 PORT_ANNOTATION = "consul.hashicorp.com/auto-join-port"

@@ -15,10 +15,10 @@ from pyconsul_agent.agent.outgoing.client import Client, ResponseHead
 from pyconsul_agent.agent.outgoing.providers import REASON_CHARS_MAX, USER_AGENT
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import Record, field
 
 RESPONSE_TIMEOUT_S = 20.0
 METADATA_TIMEOUT_S = 10.0

@@ -21,10 +21,10 @@ from pyconsul_agent.agent.containers.description import (
     container_services,
     healthcheck_result,
 )
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout_at
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout_at
 from pyconsul_agent.errors import NetError, PermissionDenied, RPCError
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType
 
@@ -53,7 +53,7 @@ class Services(Protocol):
 
 
 class Registry(Protocol):
-    """The part of `agent.registry` that adds and removes services, and updates their checks."""
+    """The part of `agent.services.registry` that adds and removes services, and updates their checks."""
 
     @property
     def state(self) -> Services: ...

@@ -17,14 +17,14 @@ from pyconsul_agent.agent.outgoing.proxies import SOCKS_SCHEMES, Proxies
 from pyconsul_agent.agent.outgoing.request import BadRequest, HTTP1Required, Request, encode_request, follow_redirect
 from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, ResponseParser
 from pyconsul_agent.agent.outgoing.url import URL, BadURL
+from pyconsul_agent.aio.timeouts import timeout_at
 from pyconsul_agent.env.base import Blocking, Net, Resolver, StreamProtocol, Writer
 from pyconsul_agent.env.dialing import Stream, open_by_name
 from pyconsul_agent.env.net_errors import error_text
-from pyconsul_agent.env.timeouts import timeout_at
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError, NetTimeout
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record, replace
+from pyconsul_agent.tls.contexts import AgentTLS
 from pyconsul_agent.wire.redaction import redacted_url
 
 REDIRECTS_MAX = 10

@@ -13,8 +13,8 @@ from typing import Any
 from pyconsul_agent.agent.outgoing.client import READ_BYTES, Client, ResponseHead
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import BODY_BYTES_MAX, BodySink, HeadBuffer
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.net_errors import error_text
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 
 HOST_DEFAULT = "unix:///var/run/docker.sock"

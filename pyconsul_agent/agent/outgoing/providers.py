@@ -9,13 +9,13 @@ import json
 import ssl
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent import patterns
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
-from pyconsul_agent.env.pem import read_ca_certificates
-from pyconsul_agent.env.tls import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
 from pyconsul_agent.errors import ConnectionLost, DialError, NetError, NetTimeout, ProviderDown
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.tls.contexts import AgentTLS, CheckTLS, Contexts, TLSMaterial, TLSSettings
+from pyconsul_agent.tls.pem import read_ca_certificates
 
 USER_AGENT = "pyconsul"
 """The User-Agent header. Common firewall rules, such as those on AWS, reject requests that lack one."""

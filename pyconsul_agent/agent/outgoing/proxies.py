@@ -11,7 +11,7 @@ import ipaddress
 from collections.abc import Mapping
 
 from pyconsul_agent.agent.outgoing.url import DEFAULT_PORTS, URL, parse
-from pyconsul_agent.hostport import is_loopback
+from pyconsul_agent.primitives.hostport import is_loopback
 
 SOCKS_SCHEMES = ("socks5", "socks5h")
 """With both schemes the proxy resolves the host name, as in Go."""

@@ -5,10 +5,10 @@ from __future__ import annotations
 from functools import cached_property
 from urllib.parse import urlsplit
 
-from pyconsul_agent import patterns
 from pyconsul_agent.agent.outgoing.url import URL, parse
 from pyconsul_agent.errors import ConnectionLost
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoStruct
 
 METHODS_WITH_BODY = {"POST", "PUT", "PATCH"}

@@ -10,8 +10,8 @@ import zlib
 from collections.abc import Generator
 from typing import Any, Protocol, TypeAlias, TypeVar
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.wire.go.gotypes import quote
 
 HEAD_BYTES_MAX = 10 * 1024 * 1024

@@ -6,8 +6,8 @@ from base64 import b64encode
 from collections.abc import Mapping
 from urllib.parse import quote, unquote, urljoin, urlsplit
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 
 DEFAULT_PORTS = {"http": 80, "https": 443}
 _CONTROL_CHARACTER = patterns.pattern(r"[\x00-\x1f\x7f]")

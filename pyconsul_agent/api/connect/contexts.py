@@ -13,12 +13,12 @@ import time
 from collections.abc import Iterable
 from typing import Any, Self
 
+from pyconsul_agent.api.balancing.discovery import NAME_PATTERN
 from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
-from pyconsul_agent.api.discovery import NAME_PATTERN
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.pem import load_key_pair
-from pyconsul_agent.env.tls_client import verify_as_go
-from pyconsul_agent.env.tls_names import CheckedSocket, CheckedSSLObject, PeerCheck, handshake_if_connected
+from pyconsul_agent.tls.client import verify_as_go
+from pyconsul_agent.tls.names import CheckedSocket, CheckedSSLObject, PeerCheck, handshake_if_connected
+from pyconsul_agent.tls.pem import load_key_pair
 from pyconsul_agent.wire.spiffe import Identity
 
 

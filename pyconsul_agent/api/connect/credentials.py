@@ -13,8 +13,8 @@ from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.intentions import ANY, Decision, decisions_by_source, default_decision
 from pyconsul_agent.api.connect.watched import WatchedValue
 from pyconsul_agent.api.errors import APIError
-from pyconsul_agent.env.pem import certificates, load_key_pair
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.tls.pem import certificates, load_key_pair
 from pyconsul_agent.wire.spiffe import Identity, parse_identity
 
 SILENCE_S_MAX = 30.0

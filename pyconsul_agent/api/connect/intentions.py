@@ -7,9 +7,9 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.errors import APIError
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.wire.spiffe import Identity
 

@@ -18,7 +18,7 @@ from typing import Any
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.sockets import describe
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.tls_stream import HANDSHAKE_EOF_MESSAGE
+from pyconsul_agent.tls.stream import HANDSHAKE_EOF_MESSAGE
 from pyconsul_agent.wire.spiffe import Identity
 
 READ_BYTES = 256 * 1024

@@ -8,17 +8,17 @@ import random
 import socket
 from dataclasses import dataclass
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import quote_name
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.relay import TLSSession
 from pyconsul_agent.api.connect.sockets import Address, describe, dial, format_address
 from pyconsul_agent.api.connect.watched import PARSE_ERRORS
+from pyconsul_agent.api.endpoints.health import parse_instances
 from pyconsul_agent.api.errors import APIError, is_passing
-from pyconsul_agent.api.health import parse_instances
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transport import NOT_FOUND
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, NetError
 from pyconsul_agent.wire.spiffe import Identity
 

@@ -11,13 +11,13 @@ from typing import Any, Self
 
 import aiohttp
 
+from pyconsul_agent.api.balancing.directory import Directory
+from pyconsul_agent.api.balancing.resolver import ServiceConnector, ServiceResolver
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect.contexts import ServiceContext
 from pyconsul_agent.api.connect.credentials import Credentials, peer_identity
 from pyconsul_agent.api.connect.listeners import Listeners
 from pyconsul_agent.api.connect.routes import Inbound, LocalService, Outbound, Upstream
-from pyconsul_agent.api.directory import Directory
-from pyconsul_agent.api.resolver import ServiceConnector, ServiceResolver
 from pyconsul_agent.env.temporary import locked_temporary_directory
 from pyconsul_agent.wire.spiffe import Identity
 

@@ -9,12 +9,12 @@ import os
 import socket
 from pathlib import Path
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.net_errors import dial_failure, listen_failure, tls_reason
 from pyconsul_agent.env.platforms import require_unix
 from pyconsul_agent.env.real_net import address_family, bind_socket, connect_socket, set_stream_options
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 
 Address = tuple[str, int] | str
 """Host and port, or the path of a Unix socket."""

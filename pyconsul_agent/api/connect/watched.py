@@ -6,13 +6,13 @@ import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Generic, TypeVar
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.errors import APIError
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transport import NOT_FOUND
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.primitives.backoff import backoff_s
 
 T = TypeVar("T")
 

@@ -4,27 +4,27 @@
 """The operations of the client in their blocking form, for editors."""
 
 from collections.abc import Generator, Iterable, Mapping, Sequence
-from pyconsul_agent.api.acl import ACL, Grants
-from pyconsul_agent.api.acl_rows import AuthMethod, BindingRule, Policy, Role, Token
-from pyconsul_agent.api.agent import LocalAgent, LocalHealth, Member
 from pyconsul_agent.api.calls import Options, ReadOptions
-from pyconsul_agent.api.catalog import Catalog, CatalogService, NodeServices
-from pyconsul_agent.api.changes import Change, ChangeOptions, Changes, ConfigVersion, Rollback, Version
-from pyconsul_agent.api.checks import Check
 from pyconsul_agent.api.client import Calls
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.events import Event, Events
-from pyconsul_agent.api.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
-from pyconsul_agent.api.kv import KV
-from pyconsul_agent.api.kv_calls import Entry, Expiry
-from pyconsul_agent.api.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
+from pyconsul_agent.api.endpoints.acl import ACL, Grants
+from pyconsul_agent.api.endpoints.acl_rows import AuthMethod, BindingRule, Policy, Role, Token
+from pyconsul_agent.api.endpoints.agent import LocalAgent, LocalHealth, Member
+from pyconsul_agent.api.endpoints.catalog import Catalog, CatalogService, NodeServices
+from pyconsul_agent.api.endpoints.changes import Change, ChangeOptions, Changes, ConfigVersion, Rollback, Version
+from pyconsul_agent.api.endpoints.checks import Check
+from pyconsul_agent.api.endpoints.events import Event, Events
+from pyconsul_agent.api.endpoints.health import Health, HealthCheck, Instance, Node, ServiceInfo, Status
+from pyconsul_agent.api.endpoints.kv import KV
+from pyconsul_agent.api.endpoints.kv_calls import Entry, Expiry
+from pyconsul_agent.api.endpoints.mesh import CA, ConfigEntries, Intention, Intentions, Leaf, Root
+from pyconsul_agent.api.endpoints.operator import Keyring, Operator, RaftServer, Snapshots
+from pyconsul_agent.api.endpoints.peerings import Peering, Peerings
+from pyconsul_agent.api.endpoints.queries import PreparedQuery, Queries, QueryOptions, QueryResult
+from pyconsul_agent.api.endpoints.sessions import Session, Sessions
+from pyconsul_agent.api.endpoints.txn import Txn, TxnResult
 from pyconsul_agent.api.operations import Blocking
-from pyconsul_agent.api.operator import Keyring, Operator, RaftServer, Snapshots
-from pyconsul_agent.api.peerings import Peering, Peerings
-from pyconsul_agent.api.queries import PreparedQuery, Queries, QueryOptions, QueryResult
 from pyconsul_agent.api.rows import Document
-from pyconsul_agent.api.sessions import Session, Sessions
-from pyconsul_agent.api.txn import Txn, TxnResult
 from typing import Literal, Unpack
 
 class BlockingKV(KV[Blocking]):

@@ -15,14 +15,14 @@ import aiohttp
 from aiohttp.connector import Connection as Link
 from yarl import URL
 
+from pyconsul_agent.aio.timeouts import sleep
+from pyconsul_agent.aio.timeouts import timeout as time_limit
+from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.timeouts import timeout as time_limit
 from pyconsul_agent.errors import ConsulError
 
 REFUSAL_BYTES_MAX = 1024

@@ -19,9 +19,9 @@ from contextlib import contextmanager, suppress
 from typing import Any, Protocol, cast
 from urllib.parse import urlsplit
 
+from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes

@@ -21,9 +21,9 @@ from pyconsul_agent.api.transport import (
     with_wait,
 )
 from pyconsul_agent.api.transports.lanes import REDUCED_LIMIT_TTL_S, Lanes
-from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.error_codes import ErrorCode, find_cause
+from pyconsul_agent.primitives.backoff import backoff_s
 
 TIMEOUT_S_MIN = 0.001
 """The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.catalog import Catalog
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.catalog import Catalog
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import check_max_arguments
 from pyconsul_agent.cli.flags import Flag

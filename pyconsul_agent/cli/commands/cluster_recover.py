@@ -22,11 +22,11 @@ from pyconsul_agent.config.known_address import stored_address
 from pyconsul_agent.config.options import IDENTITY_FILE, Ports
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.recovery import stopped_server
 from pyconsul_agent.ops.cluster.recovery.operation import RESTORE_ADVICE, RecoveryOperation
 from pyconsul_agent.ops.cluster.recovery.plan import Plan
 from pyconsul_agent.ops.cluster.recovery.states import ClusterState
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.enrollment import CLIENT, MachineProgress
 from pyconsul_agent.structs.recovery import ServerReport

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api.mesh import ConfigEntries, Intentions
+from pyconsul_agent.api.endpoints.mesh import ConfigEntries, Intentions
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag

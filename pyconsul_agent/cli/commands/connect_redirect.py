@@ -6,8 +6,8 @@ import ipaddress
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.catalog import Catalog
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.catalog import Catalog
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag

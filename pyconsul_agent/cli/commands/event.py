@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.events import Events
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.events import Events
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag

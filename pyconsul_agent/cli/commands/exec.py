@@ -17,18 +17,18 @@ import time
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
-from pyconsul_agent.api.events import Events
-from pyconsul_agent.api.health import Health
-from pyconsul_agent.api.kv_calls import delete_tree, read_key, read_names, write_key
-from pyconsul_agent.api.sessions import Sessions
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.events import Events
+from pyconsul_agent.api.endpoints.health import Health
+from pyconsul_agent.api.endpoints.kv_calls import delete_tree, read_key, read_names, write_key
+from pyconsul_agent.api.endpoints.sessions import Sessions
 from pyconsul_agent.cli import children
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.event import recipient_filters
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call, decode_body, expect_ok
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.go.gotypes import parse_duration
 
 EVENT_NAME = "_rexec"

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
-from pyconsul_agent.hostport import split
+from pyconsul_agent.primitives.hostport import split
 
 DEFAULT_ADDRESS = "127.0.0.1:8500"
 PROBE_TIMEOUT_S = 2.0

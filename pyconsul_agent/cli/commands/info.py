@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command, Context
 from pyconsul_agent.cli.http_api import call
 

@@ -16,9 +16,9 @@ from contextlib import chdir, suppress
 from pathlib import Path
 
 from pyconsul_agent.agent.checks.saved_statuses import inherited_key
-from pyconsul_agent.agent.persist import STATUSES_FILE, encode_statuses, read_boot_id
-from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.operator import Snapshots
+from pyconsul_agent.agent.services.persist import STATUSES_FILE, encode_statuses, read_boot_id
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.operator import Snapshots
 from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.capabilities import parse_version
 from pyconsul_agent.cli import consul_package, consul_unit, systemd
@@ -35,7 +35,7 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE
 from pyconsul_agent.env.durable import atomic_file
 from pyconsul_agent.errors import ConfigError, DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
 from pyconsul_agent.state.migration import uncertain_features
 from pyconsul_agent.version import consul_release

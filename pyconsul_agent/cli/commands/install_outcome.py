@@ -6,7 +6,7 @@ import dataclasses
 import time
 from collections.abc import Iterator
 
-from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE
 from pyconsul_agent.cli.commands.troubleshoot import (
@@ -22,7 +22,7 @@ from pyconsul_agent.cli.flags import Value
 from pyconsul_agent.cli.http_api import API, APIError
 from pyconsul_agent.cli.recovery_token import FILE_NAME, candidate_clients
 from pyconsul_agent.config.options import Options, Ports
-from pyconsul_agent.hostport import dialable_host, endpoint
+from pyconsul_agent.primitives.hostport import dialable_host, endpoint
 
 PAUSE_S = 0.25
 TOKEN_HOURS = 24

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.api.calls import Query
-from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.api.endpoints.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag

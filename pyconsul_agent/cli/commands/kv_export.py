@@ -6,8 +6,8 @@ import base64
 import json
 from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.kv_calls import read_tree
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.kv_calls import read_tree
 from pyconsul_agent.api.transport import Reply
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.commands.kv import UNKNOWN_PERMISSIONS, Pair, hidden_keys_reason, rows_of

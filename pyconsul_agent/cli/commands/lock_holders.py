@@ -7,9 +7,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.kv_calls import read_key
-from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SEMAPHORE_KEY
-from pyconsul_agent.api.sessions import Sessions
+from pyconsul_agent.api.endpoints.kv_calls import read_key
+from pyconsul_agent.api.endpoints.sessions import Sessions
+from pyconsul_agent.api.locking.semaphores import SEMAPHORE_FLAGS, SEMAPHORE_KEY
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.catalog import Catalog
-from pyconsul_agent.api.health import Health
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.catalog import Catalog
+from pyconsul_agent.api.endpoints.health import Health
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure

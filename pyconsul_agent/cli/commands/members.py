@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import MEMBER_STATUSES, LocalAgent
+from pyconsul_agent.api.endpoints.agent import MEMBER_STATUSES, LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
@@ -14,7 +14,7 @@ from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 
 EXIT_NOTHING_TO_SHOW = 2
 COLOR_BY_STATUS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}

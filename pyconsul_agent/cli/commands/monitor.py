@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api import command_calls
+from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.cli.command import CONNECTION, LEGACY, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api import command_calls
 from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.diffs import printable
 from pyconsul_agent.cli.failures import Failure, check_max_arguments

@@ -8,14 +8,14 @@ import os
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import UTC, datetime
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, format_os_error
-from pyconsul_agent.hostport import split
 from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
+from pyconsul_agent.primitives.hostport import split
 from pyconsul_agent.structs.recovery import DataCopy
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
 

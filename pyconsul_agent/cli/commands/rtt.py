@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent
-from pyconsul_agent.api.operator import Operator
+from pyconsul_agent.api.endpoints.agent import LocalAgent
+from pyconsul_agent.api.endpoints.operator import Operator
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag

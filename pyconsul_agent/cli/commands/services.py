@@ -6,15 +6,15 @@ from collections.abc import Mapping, Sequence
 from http import HTTPStatus
 from typing import TYPE_CHECKING, Any
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.agent import LocalAgent, register_call
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.agent import LocalAgent, register_call
 from pyconsul_agent.cli.command import CONNECTION, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation, target_node
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.hostport import has_closed_bracket, split
+from pyconsul_agent.primitives.hostport import has_closed_bracket, split
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
 
 if TYPE_CHECKING:
@@ -111,14 +111,14 @@ def to_request_body(definition: ServiceDefinition) -> Body:
 
 def _non_default_fields(value: Any) -> Body:
     """Return the fields of a struct that differ from their defaults."""
-    from pyconsul_agent.record import fields
+    from pyconsul_agent.primitives.record import fields
 
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
     return {name: item for name, item, default in rows if item != default}
 
 
 def _to_request_body(value: Any) -> Any:
-    from pyconsul_agent.record import is_record
+    from pyconsul_agent.primitives.record import is_record
 
     if is_record(value):
         value = _non_default_fields(value)

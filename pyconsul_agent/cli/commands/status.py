@@ -17,7 +17,7 @@ from pyconsul_agent.cli.listings import denial_advice
 from pyconsul_agent.cli.overview import STATUS_ORDER, Row, is_critical, merge_absences, overview, problem_lines
 from pyconsul_agent.cli.recovery_token import ADMIN_DATA_DIR_FLAG, admin_client, recovery_clients
 from pyconsul_agent.cli.tables import columnize
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 
 RESPONSE_TIMEOUT_S = 20.0
 RATE_LIMITED_S = 3.0

@@ -54,7 +54,7 @@ def check_certificates(listing: Json, config: EnvoyConfig, now: datetime) -> Ite
 
 def _active_serial_numbers(config: EnvoyConfig) -> set[int]:
     """Return the serial numbers of the inline certificates in use, or none if one of them cannot be read."""
-    from pyconsul_agent.env.issuing import load_certificate
+    from pyconsul_agent.tls.issuing import load_certificate
 
     try:
         return {load_certificate(text).serial_number for text in config.inline_certificates()}

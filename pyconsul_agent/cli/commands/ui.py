@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Any
 from urllib.parse import quote
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.agent import LocalAgent
 from pyconsul_agent.api.calls import Call
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.commands.cluster import ADMIN_FILE, DATA_DIR_FLAG
 from pyconsul_agent.cli.failures import Failure, check_max_arguments, fail_on_error

@@ -12,7 +12,7 @@ from pyconsul_agent.cli.container.local_config import extension_for
 from pyconsul_agent.cli.container.recursors import own_recursors
 from pyconsul_agent.cli.container.working_dir import choose_working_dir, named_config_texts
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 
 IMAGE_CONFIG_FILE = "pyconsul.json"
 IMAGE_USER = "pyconsul"

@@ -8,9 +8,9 @@ from __future__ import annotations
 import os
 from collections.abc import Collection, Iterator, Sequence
 
-from pyconsul_agent import patterns
 from pyconsul_agent.cli.container.arguments import flag_values, flags_with_values
 from pyconsul_agent.cli.container.host import Host
+from pyconsul_agent.primitives import patterns
 
 _PATH_KEY = patterns.pattern(r"\w+_(?:file|dir|path)|restore")
 _KEY_AND_STRING = patterns.pattern(r'(?:\b(\w+)"?\s*[:=]\s*|[\[,]\s*)"([^"\n]*)"(?!\s*:)')

@@ -10,8 +10,8 @@ from typing import Any
 
 from pyconsul_agent.acl import identities
 from pyconsul_agent.acl.review import has_effect, lint_policy
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.acl import ACL
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.rights import check_permissions
 from pyconsul_agent.cli.settings import cluster
@@ -31,7 +31,7 @@ from pyconsul_agent.cli.settings.steps import (
 )
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import DecodeError, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLPolicy, ACLRole
 from pyconsul_agent.wire.go import documents, gojson, mapstructure
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api import command_calls
-from pyconsul_agent.api.acl import ACL
-from pyconsul_agent.api.kv_calls import read_key, read_names, read_tree
-from pyconsul_agent.api.mesh import ConfigEntries
+from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints.acl import ACL
+from pyconsul_agent.api.endpoints.kv_calls import read_key, read_names, read_tree
+from pyconsul_agent.api.endpoints.mesh import ConfigEntries
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.rights import check_permissions, may_read_all

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import cached_property
 
-from pyconsul_agent.api.changes import ChangeOptions
+from pyconsul_agent.api.endpoints.changes import ChangeOptions
 from pyconsul_agent.cli.settings import access, entries
 from pyconsul_agent.cli.settings.access import AccessFiles
 from pyconsul_agent.cli.settings.directory import CONFIG, KV, POLICIES, Directory, File

@@ -16,7 +16,7 @@ from pyconsul_agent.acl.access import enforce
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.methods import ACCESS_BY_METHOD, authorize_replacement
 from pyconsul_agent.acl.visible import can_read_config_entry
-from pyconsul_agent.api.mesh import ConfigEntries
+from pyconsul_agent.api.endpoints.mesh import ConfigEntries
 from pyconsul_agent.cli.commands import config_entries
 from pyconsul_agent.cli.http_api import API, call
 from pyconsul_agent.cli.rights import AgentAuthorizer

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from pyconsul_agent.api.caller import BlockingCaller
-from pyconsul_agent.api.changes import ChangeOptions
 from pyconsul_agent.api.client import BlockingClient
+from pyconsul_agent.api.endpoints.changes import ChangeOptions
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.settings.paths import parents
 from pyconsul_agent.cli.settings.scope import Scope

@@ -7,7 +7,7 @@ import unicodedata
 from collections.abc import Iterable, Iterator
 from fnmatch import translate
 
-from pyconsul_agent.patterns import pattern
+from pyconsul_agent.primitives.patterns import pattern
 
 NAME_BYTES_MAX = 255
 PATH_BYTES_MAX = 768

@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pyconsul_agent.cli.commands.config_entries import KINDS
 from pyconsul_agent.cli.settings.paths import name_problem
 from pyconsul_agent.cli.settings.steps import encode_json_file
-from pyconsul_agent.patterns import pattern
+from pyconsul_agent.primitives.patterns import pattern
 from pyconsul_agent.wire.go import documents
 
 MANIFEST = "pyconsul-manifest.json"

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.state.schema import OpaqueRecord, Tables
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.table import join

@@ -9,11 +9,11 @@ from __future__ import annotations
 from typing import TypeVar
 
 from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryOptions
 

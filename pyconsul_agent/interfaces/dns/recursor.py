@@ -12,9 +12,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address, Net, open_stream
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import opt_section

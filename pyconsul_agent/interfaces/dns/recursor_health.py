@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.telemetry.log_limits import OnceLog
 
 FAILURE_THRESHOLD = 3

@@ -31,8 +31,8 @@ from functools import partial
 from struct import Struct
 from typing import Protocol
 
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.dns import resolve
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances, Outcome, pack_udp_outcome

@@ -11,10 +11,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from struct import Struct
 
-from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.dns.config import DNSConfig
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import MutableRecord, replace
 from pyconsul_agent.query.addresses import ANY_FAMILY, host_address, service_endpoint
-from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND
 from pyconsul_agent.structs.catalog import Node
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck

@@ -1,4 +1,4 @@
-"""The DNS server for UDP and TCP. It answers each query in a job (`env.inline`), with a deadline and within limits.
+"""The DNS server for UDP and TCP. It answers each query in a job (`aio.inline`), with a deadline and within limits.
 
 UDP queries first try the reply cache (`reply_cache`) and the fast path for plain reads (`shortcuts`). A UDP reply is
 sent from the address that received the query. Pipelined TCP queries are processed concurrently, and answered in order.
@@ -12,18 +12,18 @@ from collections.abc import Callable
 from functools import partial
 from ipaddress import ip_address
 
-from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.cache.reads import Cache
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
+from pyconsul_agent.aio.deadlines import Deadlines
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.aio.timeouts import POLL_S, poll_until, sleep, timeout
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Address, Clock, Datagrams, Listener, Net, peer_address, serve_streams
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.timeouts import POLL_S, poll_until, sleep, timeout
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig

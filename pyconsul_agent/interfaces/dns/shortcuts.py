@@ -13,7 +13,7 @@ from collections.abc import Callable, Hashable, Sequence
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.cache import Cache, cache_key
+from pyconsul_agent.agent.cache.reads import Cache, cache_key
 from pyconsul_agent.agent.read_shortcuts import (
     SUSPENDING_CALLER,
     NeedsGeneralPath,
@@ -21,10 +21,10 @@ from pyconsul_agent.agent.read_shortcuts import (
     ReadFastPath,
     decode_outcome,
 )
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.env.base import Address, Clock
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.dns import plan as plans
 from pyconsul_agent.interfaces.dns.config import DNSConfig

@@ -14,7 +14,7 @@ from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.envoy_json import require_mesh_write
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.agent.checks.definition import checks_with_ids
-from pyconsul_agent.agent.local import LocalState
+from pyconsul_agent.agent.services.local import LocalState
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
 from pyconsul_agent.structs.catalog import NodeService

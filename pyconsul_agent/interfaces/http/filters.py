@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import TypeVar
 
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
 

@@ -16,9 +16,9 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
 
-from pyconsul_agent import patterns
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.wire.redaction import MASK, program_only
 
 SECONDS_DEFAULT, SECONDS_MAX = 30.0, 300.0

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NoReturn, TypeVar
 
-from pyconsul_agent.agent import cache
+from pyconsul_agent.agent.cache import reads as cache
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import ConsulError, ReadsOverloaded
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError
 from pyconsul_agent.interfaces.http.server.pipeline import status_for_error
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.query.addresses import with_wan_addresses
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions

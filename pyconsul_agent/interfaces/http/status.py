@@ -14,7 +14,7 @@ from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read_request, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.diagnosis import (
     ACCESSOR_IDS,
     NODE_NAMES,

@@ -12,7 +12,7 @@ import posixpath
 import re
 from collections.abc import Callable
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 
 FileReader = Callable[[str], str]
 """A callable that returns a file's text, given its path in the web interface's directory."""

@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING
 from urllib.parse import quote
 from wsgiref.handlers import format_date_time
 
-from pyconsul_agent import patterns
 from pyconsul_agent.interfaces.http.server.compression import accepts_gzip
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 
 if TYPE_CHECKING:
     from pathlib import Path

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.access import ANY_VALID_TOKEN, Access, needs
 from pyconsul_agent.agent.delegate import Delegate
 from pyconsul_agent.errors import RPCError, UnknownMember
 from pyconsul_agent.interfaces.ipc.gate import Peer
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.member import Member, MemberStatus
 from pyconsul_agent.structs.methods import INTERNAL_KEYRING_OPERATION
 from pyconsul_agent.structs.operator import KeyringResponse

@@ -14,12 +14,12 @@ from typing import Any
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import PermissionRevoked
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Listener, Net, peer_address, stream_protocol
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
 from pyconsul_agent.interfaces.ipc.gate import CommandGate, Peer
 from pyconsul_agent.interfaces.ipc.handlers import (
@@ -31,7 +31,7 @@ from pyconsul_agent.interfaces.ipc.handlers import (
     IPCActions,
     LogMonitor,
 )
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.wire.ipc import (
     VERSION,
     Handshake,

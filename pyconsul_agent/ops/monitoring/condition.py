@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.ops.monitoring.kinds import KIND_ORDER, NETWORK, Kind, kind_named
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES
 from pyconsul_agent.structs.notifications import FINDING, NODE, Problem
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.diagnosis import CRITICAL, NODE_NAMES, PEER_NAMES, SERVICE_NAMES, UNKNOWN, WARNING
 from pyconsul_agent.structs.notifications import CLUSTER, FINDING, NODE, SERVICE
 

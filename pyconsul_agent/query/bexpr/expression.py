@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from typing import Any, TypeVar
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.query.bexpr.fields import Field, fields_of
 from pyconsul_agent.query.bexpr.grammar import And, Expression, Match, Not, Or, parse
 from pyconsul_agent.structs.slices import Steps, in_slices

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from functools import cache
 from typing import Any, Literal
 
-from pyconsul_agent.record import Record, fields, is_record
+from pyconsul_agent.primitives.record import Record, fields, is_record
 from pyconsul_agent.structs.base import Duration, GoTime
 
 Kind = Literal["text", "integer", "boolean", "list", "map", "struct"]

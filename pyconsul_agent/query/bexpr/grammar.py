@@ -19,6 +19,7 @@ from __future__ import annotations
 import string
 from typing import Any
 
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.query.bexpr import peg
 from pyconsul_agent.query.bexpr.peg import (
     Matcher,
@@ -38,7 +39,6 @@ from pyconsul_agent.query.bexpr.peg import (
     sequence,
 )
 from pyconsul_agent.query.bexpr.unquote import unquote
-from pyconsul_agent.record import Record
 
 DEPTH_MAX = 80
 """The maximum nesting depth. Each `not` counts as one level, and each pair of parentheses as two."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 
 _SIMPLE_ESCAPES = {"a": 7, "b": 8, "f": 12, "n": 10, "r": 13, "t": 9, "v": 11, "\\": 92, '"': 34}
 _TOKEN_PATTERN = patterns.pattern(

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.hostport import has_closed_bracket, split
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import has_closed_bracket, split
+from pyconsul_agent.primitives.record import Record
 
 PORT_MAX = 65535
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
+from pyconsul_agent.aio.defects import count_callback_failure, log_failure
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Datagrams, Env
-from pyconsul_agent.env.defects import count_callback_failure, log_failure
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, DialRefused, NetError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.runtime.gossip.duplicate_id import DuplicateWatch
 from pyconsul_agent.runtime.gossip.events import PoolEvent, Subscription

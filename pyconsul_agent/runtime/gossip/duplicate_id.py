@@ -10,9 +10,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.serf.table import node_tags
 from pyconsul_agent.wire.gossip import Address, NodeState, PushNodeState, address_text
 

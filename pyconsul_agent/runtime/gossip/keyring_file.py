@@ -10,8 +10,8 @@ import base64
 import binascii
 import json
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Files
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.swim.keyring import Keyring, KeyringError
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.member import UserEvent
 
 NEW_LEADER_EVENT = "consul:new-leader"

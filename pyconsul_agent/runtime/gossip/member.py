@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.acl.settings import ACLSettings
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.lock_deadlines import HOLD_TIMEOUT_S
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.runtime.gossip.keyring_file import KeyringFile
 from pyconsul_agent.runtime.gossip.pool import GossipOptions, GossipPool
 from pyconsul_agent.runtime.gossip.search import SearchOptions, ServerSearch

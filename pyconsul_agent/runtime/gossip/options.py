@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.serf.admission import Veto
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.swim.config import LAN, SwimConfig

@@ -12,13 +12,13 @@ from contextlib import aclosing
 from functools import partial
 from typing import Any
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Env, Listener
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, IDTaken, NetError, NetTimeout
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.address import JoinTarget, errors_text, parse_join_address
 from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.runtime.gossip.driver import GossipDriver

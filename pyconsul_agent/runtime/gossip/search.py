@@ -11,12 +11,12 @@ import ipaddress
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address, Datagrams, Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.search import SearchPlanner
 from pyconsul_agent.structs.base import GoStruct

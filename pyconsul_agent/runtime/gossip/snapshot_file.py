@@ -6,8 +6,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Blocking, Files
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.serf.effects import AppendSnapshot, ReplaceSnapshot
 from pyconsul_agent.wire.serf_snapshot import SnapshotState, replay
 

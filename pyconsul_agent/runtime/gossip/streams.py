@@ -11,14 +11,14 @@ import contextlib
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout, timeout_at
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Net, open_stream, peer_address, stream_protocol
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.timeouts import timeout, timeout_at
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.gossip.cipher import GossipEncryption
 from pyconsul_agent.swim.config import PUSH_PULL_STREAMS_MAX
 from pyconsul_agent.swim.effects import OpenStream

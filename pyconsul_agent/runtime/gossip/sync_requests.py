@@ -11,8 +11,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.observations import Report
 

@@ -11,11 +11,11 @@ from collections import deque
 from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.raft.types import TicketResult
-from pyconsul_agent.record import MutableRecord
 from pyconsul_agent.structs.raft import EntryType, LogEntry
 
 SLICE_S = 0.005

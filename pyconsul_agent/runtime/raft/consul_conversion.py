@@ -21,8 +21,8 @@ from functools import partial
 
 from pyconsul_agent.env.durable import fsync
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import Record
 from pyconsul_agent.runtime.raft import consul_marker, log_file
 from pyconsul_agent.runtime.raft.consul_log import ConsulLog, damage_error, open_consul_log
 from pyconsul_agent.runtime.raft.consul_marker import BOLT_FILE, CONVERTED_FILE, WAL_DIRECTORY

@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock, Worker
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConsulError, DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import CompletedWork, InitialState, InstallSnapshot, Ready
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine

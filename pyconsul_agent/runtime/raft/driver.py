@@ -19,17 +19,17 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock, Worker
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
 from pyconsul_agent.raft.types import LEADING, Change, Event, LostWrites, Outgoing, Ready, Reply, TicketResult
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_or_raise
 from pyconsul_agent.runtime.raft.disk import Persister

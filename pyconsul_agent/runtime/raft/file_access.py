@@ -6,7 +6,7 @@ import os
 import stat
 
 from pyconsul_agent.errors import StorageError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 ROOT_UID = 0
 

@@ -9,8 +9,8 @@ import sqlite3
 import zlib
 
 from pyconsul_agent.errors import StorageDamaged
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 
 STANDING_TABLE = """
 CREATE TABLE IF NOT EXISTS standing (

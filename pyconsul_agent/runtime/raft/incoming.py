@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, StorageError
+from pyconsul_agent.primitives.record import MutableRecord, replace
 from pyconsul_agent.raft.types import Reply
-from pyconsul_agent.record import MutableRecord, replace
 from pyconsul_agent.runtime.raft.peers import (
     CONNECTION_ERRORS,
     READ_BYTES,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.raft.messages import configuration_in
 from pyconsul_agent.raft.quorum import servers_of
-from pyconsul_agent.record import Record
 from pyconsul_agent.structs.raft import Configuration, LogEntry, SnapshotMeta
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import sqlite3
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import HardState, InitialState
 from pyconsul_agent.runtime.raft.hard_state_rows import STANDING_TABLE, read_hard_state

@@ -20,7 +20,7 @@ import struct
 import zlib
 
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 
 _MARK_STRUCT = struct.Struct(">QQQI")
 _CRC_STRUCT = struct.Struct(">I")

@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable, Sequence
 
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.errors import StorageDamaged, StorageError
+from pyconsul_agent.primitives.record import MutableRecord, Record, field, replace
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
-from pyconsul_agent.record import MutableRecord, Record, field, replace
 from pyconsul_agent.runtime.raft.log_copy import LogCopy, describe
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, Configuration, EntryType, LogEntry, LogState, SnapshotMeta
 from pyconsul_agent.wire.raft import decode_configuration, decode_peers

@@ -17,14 +17,14 @@ from contextlib import suppress
 from functools import cached_property
 from typing import Protocol
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner, run_until_first_done
-from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner, run_until_first_done
+from pyconsul_agent.aio.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, DialRefused, NetError, NetTimeout, StorageError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import MutableRecord, field, replace
 from pyconsul_agent.raft.types import Request
-from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSource
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.raft import (

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import EnqueueTimeout, RaftError
-from pyconsul_agent.patterns import pattern
+from pyconsul_agent.primitives.patterns import pattern
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES, needs_mark, with_mark

@@ -17,11 +17,11 @@ import json
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Files, Worker
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, RaftError, StorageDamaged, StorageError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import InitialState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import StateMachine
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogState, Server, SnapshotMeta, Suffrage

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import BinaryIO, Protocol
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Worker
 from pyconsul_agent.env.durable import fsync
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, StorageError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.snapshot import META_BYTES_MAX, Checksums, decode_meta, encode_meta, is_state_intact
 

@@ -11,12 +11,12 @@ from collections.abc import Awaitable, Callable, Iterable
 from itertools import chain
 from typing import Protocol
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock, Worker
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import LeadershipLost, RaftError, StorageError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.snapshot_files import NANOSECONDS_PER_MILLISECOND, SnapshotSink, SnapshotSource

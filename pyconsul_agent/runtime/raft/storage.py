@@ -18,12 +18,12 @@ import sqlite3
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Worker
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState, InitialState, LogReader
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import consul_marker, set_aside
 from pyconsul_agent.runtime.raft.hard_state_rows import write_hard_state
 from pyconsul_agent.runtime.raft.log_file import (

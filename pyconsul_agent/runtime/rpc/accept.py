@@ -9,17 +9,17 @@ import asyncio
 import ssl
 from collections.abc import Callable
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, StreamProtocol
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls import RPC_PROTOCOLS, AgentTLS
-from pyconsul_agent.env.tls_names import alternative_names, dns_name_matches
-from pyconsul_agent.env.tls_stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, upgrade_to_tls
 from pyconsul_agent.errors import ConnectionLost
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX, DirectReader
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.tls.contexts import RPC_PROTOCOLS, AgentTLS
+from pyconsul_agent.tls.names import alternative_names, dns_name_matches
+from pyconsul_agent.tls.stream import HANDSHAKE_RECORD, UNRECOGNIZED_NAME, NotTLS, upgrade_to_tls
 from pyconsul_agent.wire.netrpc import FirstByte
 from pyconsul_agent.wire.spiffe import is_connect_uri
 

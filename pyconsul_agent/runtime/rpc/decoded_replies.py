@@ -8,11 +8,11 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.large_reads import Reader, current_reader
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.budget.large_reads import Reader, current_reader
+from pyconsul_agent.budget.read_cache import ReadCache
+from pyconsul_agent.budget.short_lived_cache import ShortLivedCache
 from pyconsul_agent.env.memory import AgentMemory
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.read_cache import ReadCache
-from pyconsul_agent.env.short_lived_cache import ShortLivedCache
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.methods import Method, is_bulk_read
 from pyconsul_agent.structs.query_key import LIST_METHODS, query_key

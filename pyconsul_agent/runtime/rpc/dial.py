@@ -7,15 +7,15 @@ from __future__ import annotations
 
 import asyncio
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Net
 from pyconsul_agent.env.net_errors import dial_failure, tls_reason
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DialError
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.rpc.source_address import open_server_stream
+from pyconsul_agent.tls.contexts import AgentTLS
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from pyconsul_agent.wire.netrpc import FirstByte
 
 DIAL_TIMEOUT_S = 10.0

@@ -21,10 +21,10 @@ from h2.events import (
 )
 from h2.exceptions import ProtocolError
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError, NetError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.http2 import HTTP2Connection, text_headers

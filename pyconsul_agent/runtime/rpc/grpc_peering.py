@@ -6,7 +6,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 from typing import Any
 
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import DecodeError, PermissionDenied, RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool

@@ -7,15 +7,15 @@ import ssl
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Clock, Listener, Net, peer_address, stream_protocol
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.tls.stream import upgrade_to_tls
 
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer

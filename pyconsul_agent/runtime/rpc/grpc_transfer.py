@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import RPCError, UnknownMethod
 from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 from pyconsul_agent.runtime.rpc.pool import ServerAddress

@@ -25,10 +25,10 @@ from h2.events import (
 from h2.exceptions import FrameTooLargeError, ProtocolError
 from h2.settings import SettingCodes, Settings
 
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConnectionLost, DecodeError
-from pyconsul_agent.rate import TokenBucket
+from pyconsul_agent.primitives.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.mux import close_writer
 
 READ_BYTES = 4096

@@ -14,11 +14,11 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, Generic, TypeVar
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.ticks import TICK_S, next_tick_at
-from pyconsul_agent.env.timeouts import Timeout, sleep, timeout
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.ticks import TICK_S, next_tick_at
+from pyconsul_agent.aio.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.lock_deadlines import CONTACT_INTERVAL_S, CONTACT_RETRY_S
 

@@ -12,10 +12,10 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import SupportsIndex
 
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import PendingResult
 from pyconsul_agent.env.socket_state import unacknowledged_bytes
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConnectionLost
 from pyconsul_agent.wire import yamux, yamux_frames
 

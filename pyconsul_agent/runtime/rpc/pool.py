@@ -1,7 +1,8 @@
 """Calls servers, with one yamux session per server and one request per stream at a time
 (docs/internals/rpc.md#pooling).
 
-The pool calls the server that it is given. `client.router` and `server.dispatch` choose servers and decide on retries.
+The pool calls the server that it is given. `client.router` and `server.calls.dispatch` choose servers and
+decide on retries.
 """
 
 from __future__ import annotations
@@ -12,15 +13,15 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
 from typing import NamedTuple, TypeVar
 
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.senders import end_hold, end_short_wait
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import AgentMemory
-from pyconsul_agent.env.senders import end_hold, end_short_wait
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, Disconnected, NetError, RPCError, as_rpc_error
-from pyconsul_agent.hostport import endpoint
+from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.liveness import NEW_CONNECTION_TIMEOUT_S, SERVER_SILENCE, Liveness, SilenceLimits

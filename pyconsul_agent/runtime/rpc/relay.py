@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError, Unsent
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.runtime.rpc.session import ServerSession

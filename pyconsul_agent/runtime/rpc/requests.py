@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.budget.large_reads import LargeReads, Reader
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.large_reads import LargeReads, Reader
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, RaftError, RPCError, as_rpc_error
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.methods import is_bulk_read
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.netrpc import MessageReader, RequestHeader
@@ -22,7 +22,7 @@ Read = Callable[[], Awaitable[bytes]]
 
 
 class RequestDispatcher(Protocol):
-    """Serves requests. Implemented by `server.dispatch.Dispatcher`."""
+    """Serves requests. Implemented by `server.calls.dispatch.Dispatcher`."""
 
     async def serve(self, method_name: str, body: bytes, peer: Address) -> bytes:
         """Return the encoded reply. Raises RPCError or RaftError, whose text is sent to the caller."""

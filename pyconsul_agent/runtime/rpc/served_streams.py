@@ -1,4 +1,4 @@
-"""The server side of a yamux session. Each request runs as a job (`env.inline`), and an idle stream has none."""
+"""The server side of a yamux session. Each request runs as a job (`aio.inline`), and an idle stream has none."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.budget.large_reads import Reader
 from pyconsul_agent.env.base import Address, Clock
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.large_reads import Reader
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, reserve_reply

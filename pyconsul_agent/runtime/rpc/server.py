@@ -11,20 +11,20 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.budget.large_reads import LargeReads
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_address, stream_protocol
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.large_reads import LargeReads
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, close_writer
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
 from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler, ServedSession
 from pyconsul_agent.telemetry.log_limits import LimitLog
+from pyconsul_agent.tls.contexts import AgentTLS
 from pyconsul_agent.wire.netrpc import FirstByte
 
 ConnectionHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, Address], Awaitable[None]]

@@ -13,8 +13,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Hashable
 
+from pyconsul_agent.budget.large_reads import LargeReads
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.large_reads import LargeReads
 from pyconsul_agent.errors import ConnectionLost, DecodeError, RPCError, received_error
 from pyconsul_agent.runtime.rpc.mux import MuxConnection, MuxStream
 from pyconsul_agent.structs.methods import is_bulk_read

@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
 from typing import Generic, TypeVar
 
-from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 ServerT = TypeVar("ServerT", bound=Hashable)

@@ -14,9 +14,9 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.pacing import WakeQueue
+from pyconsul_agent.aio.deadlines import Deadlines
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.pacing import WakeQueue
 from pyconsul_agent.errors import NoLeader, RPCError, as_rpc_error
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait, without_wait

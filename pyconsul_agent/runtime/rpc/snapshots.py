@@ -10,17 +10,17 @@ import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls_stream import TLSLayer
 from pyconsul_agent.errors import ConnectionLost, ConsulError, DecodeError, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import close_writer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import SAVE, Archive, ArchiveStream, SnapshotAnswer
+from pyconsul_agent.tls.stream import TLSLayer
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.msgpack_scanner import ValueScanner
 from pyconsul_agent.wire.netrpc import FirstByte

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.errors import PermissionDenied
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.acl.catalog import authorize_node
 from pyconsul_agent.state.keys import check_key
 from pyconsul_agent.state.store import Store

@@ -7,9 +7,9 @@ from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.acl.resolved import TokenResolver, UnrestrictedResolver
-from pyconsul_agent.record import Record
-from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, EndpointGuard, unguarded_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state.rights import PermissionBasis, empty_basis
 
 

@@ -11,9 +11,9 @@ import asyncio
 from collections.abc import Callable
 
 from pyconsul_agent.acl.resolved import ResolvedToken, effective_secret
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.senders import end_hold
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.senders import end_hold
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import NoLeader, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.runtime.tokens import LookUp
 from pyconsul_agent.server.core import Core

@@ -8,11 +8,11 @@ from typing import Protocol
 
 from pyconsul_agent.acl.logins import jws, jwt, kubernetes
 from pyconsul_agent.acl.logins.identity import Identity
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, ProviderDown, RPCError
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.server.acl.http_client import HTTPClient
 from pyconsul_agent.structs.acl import ACLAuthMethod
 from pyconsul_agent.structs.acl_logins import JWTConfig, KubernetesConfig, KubernetesFields

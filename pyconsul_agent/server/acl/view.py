@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar, cast
 from pyconsul_agent.acl import visible
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.record import set_frozen_fields
+from pyconsul_agent.primitives.record import set_frozen_fields
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.peer_catalog import has_imports, peer_catalog, watch_at_peer
 from pyconsul_agent.state.read_log import TableReads

@@ -7,9 +7,8 @@ from datetime import UTC, datetime
 
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.aio.pacing import Pacer
 from pyconsul_agent.env.base import Env, Worker
-from pyconsul_agent.env.pacing import Pacer
 from pyconsul_agent.server.ca.certificates import CLOCK_SKEW_S, LEAF_PURPOSES, ca_name, check_ca, leaf_name
 from pyconsul_agent.server.ca.csr import SigningRequest, intermediate_csr_public_key
 from pyconsul_agent.server.ca.provider import KeyPair, SignCSR
@@ -17,6 +16,7 @@ from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
+from pyconsul_agent.tls import issuing
 
 CROSS_SIGNED_TTL_S = 7 * 24 * 3600
 

@@ -16,10 +16,10 @@ from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.connect_ca import CARoot, IssuedCert
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, SERVER, Identity
 
 CLOCK_SKEW_S = 60

@@ -7,10 +7,10 @@ from collections.abc import Callable
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.certificates import HOST_PATTERN
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.ca.certificates import check_key_strength
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.certificates import HOST_PATTERN
 from pyconsul_agent.wire.go.gotypes import quote
 from pyconsul_agent.wire.spiffe import Identity, parse_csr_identity
 

@@ -8,17 +8,17 @@ from __future__ import annotations
 from functools import cached_property
 from typing import TYPE_CHECKING
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.server.agreed_time import AgreedTime, server_clock_offsets
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.ca.primary import PrimaryCA
 from pyconsul_agent.server.ca.tables import CATables
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.server.protocols import HTTPCall, RemoteCaller
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Protocol
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.server.ca.csr import SigningRequest
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.structs.connect_ca import CARoot

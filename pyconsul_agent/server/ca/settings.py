@@ -8,14 +8,14 @@ from collections.abc import Mapping
 from typing import Any
 
 from pyconsul_agent.env.base import Files
-from pyconsul_agent.env.pem import read_pem
-from pyconsul_agent.env.tls import bounded_reader
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.ca.vault_login import auth_method, check_files
 from pyconsul_agent.structs.base import Duration, GoStruct, duration, wire
 from pyconsul_agent.structs.connect_ca import CAConfiguration
 from pyconsul_agent.structs.unsupported import SUPPORTED_CA_PROVIDERS, UNSUPPORTED_VAULT_KEYS, Unsupported
+from pyconsul_agent.tls.contexts import bounded_reader
+from pyconsul_agent.tls.pem import read_pem
 from pyconsul_agent.wire.go import mapstructure
 from pyconsul_agent.wire.go.gotypes import format_duration, quote
 

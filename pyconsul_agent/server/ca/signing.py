@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
-from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.aio.pacing import Pacer
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.ca.authority import Authority
 from pyconsul_agent.server.ca.certificates import check_intermediate, issued_cert_reply
 from pyconsul_agent.server.ca.csr import SigningRequest, parse_leaf_csr

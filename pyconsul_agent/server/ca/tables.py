@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from pyconsul_agent.errors import RaftError, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state import connect_ca

@@ -7,8 +7,7 @@ from urllib.parse import quote
 
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca.certificates import (
     CLOCK_SKEW_S,
@@ -24,6 +23,7 @@ from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_api import FORBIDDEN, VaultAPI
 from pyconsul_agent.structs.base import Duration, duration, seconds
 from pyconsul_agent.structs.connect_ca import CARoot
+from pyconsul_agent.tls import issuing
 
 LEAF_ROLE = "pyconsul-leaf"
 """The Vault role for leaf certificates. Unlike Consul's `leaf-cert` role, it uses only the public key from a CSR."""

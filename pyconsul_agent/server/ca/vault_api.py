@@ -8,15 +8,15 @@ import math
 from collections.abc import Mapping
 from typing import Any
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.pem import read_pem
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, bounded_reader, load_outgoing_tls
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.server.ca.settings import CASettings
 from pyconsul_agent.server.ca.vault_login import LoginFailures, auth_method
 from pyconsul_agent.server.protocols import HTTPCall
+from pyconsul_agent.tls.contexts import AgentTLS, TLSSettings, bounded_reader, load_outgoing_tls
+from pyconsul_agent.tls.pem import read_pem
 
 ERROR_CHARS_MAX = 400
 FORBIDDEN = 403

@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import Any
 from urllib.parse import quote
 
-from pyconsul_agent.record import Record, field
+from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.unsupported import Unsupported
 
 SECRET_DIRECTORIES = ("/var/run/secrets/", "/run/secrets/")

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import config_entry, connect_ca
 from pyconsul_agent.state.discovery_chain import CompileRequest
 from pyconsul_agent.state.store import Store

@@ -4,17 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import (
     RPCError,
     is_planned_interruption,
 )
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import coordinate
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -6,13 +6,13 @@ from collections.abc import Callable, Mapping
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.acl.view import View, on_frozen_view
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.catalog import wanted_tags
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, filter_rows
 from pyconsul_agent.server.protocols import Read
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import health
 from pyconsul_agent.state.catalog import CHECKS, NODES, connect_index, matches_meta
 from pyconsul_agent.state.merged_config import merge_central_config, merged_index

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.raft.proposals import current_actor
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.server.history import setting
@@ -16,6 +15,7 @@ from pyconsul_agent.server.history.journal import Journal
 from pyconsul_agent.server.history.setting import Setting
 from pyconsul_agent.server.metadata_tables import KEPT_PREFIX_BYTES_MAX, KEPT_PREFIXES_MAX, KEPT_VALUES
 from pyconsul_agent.server.protocols import Proposer, ServerEnrollment
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import SYSTEM_METADATA
 from pyconsul_agent.structs import methods

@@ -7,14 +7,14 @@ from collections.abc import Callable
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.env.senders import end_hold
+from pyconsul_agent.aio.senders import end_hold
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.proposed import ProposedRequests
 from pyconsul_agent.server.acl.view import View, on_frozen_view
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, Read
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

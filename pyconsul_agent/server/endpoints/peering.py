@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import virtual_ip
 from pyconsul_agent.state.keys import PEERING_INDEX, exact_key
 from pyconsul_agent.state.schema import INDEX_TABLE

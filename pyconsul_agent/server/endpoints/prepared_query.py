@@ -9,17 +9,17 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenResolver
 from pyconsul_agent.acl.rules import WRITE
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.capabilities import OPEN_GATE, VersionGate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.query import template
-from pyconsul_agent.record import replace
 from pyconsul_agent.server.acl.view import View, filtered_store, on_frozen_view
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import DistanceSorter, propose
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import health, prepared_query
 from pyconsul_agent.state.keys import row_id, uuid_key
 from pyconsul_agent.state.kv import find_session

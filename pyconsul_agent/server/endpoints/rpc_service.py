@@ -8,8 +8,8 @@ from inspect import isgeneratorfunction
 from typing import Any, ClassVar, TypeVar
 
 from pyconsul_agent.server.acl.view import View, on_frozen_view, with_filtered_view
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.protocols import Endpoint
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import Method
 

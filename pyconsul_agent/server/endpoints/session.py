@@ -7,13 +7,13 @@ from collections.abc import Awaitable, Callable
 from pyconsul_agent.acl.denials import require_allowed
 from pyconsul_agent.acl.resolved import UNRESTRICTED, ResolvedToken
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.acl.view import View
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import Proposer
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.kv import find_session
 from pyconsul_agent.state.store import Store

@@ -9,9 +9,9 @@ from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import can_see_intention
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.acl.view import NameView, View
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.connect import CONNECT_DISABLED, NO_CA_CONFIG
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, query_handler, rpc_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import catalog, connect_ca, intention
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

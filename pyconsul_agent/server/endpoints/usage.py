@@ -6,10 +6,10 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import BlockingQueries
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
 from pyconsul_agent.server.protocols import RemoteCaller
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state.catalog import NODES, SERVICES
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.directory import ServerDirectory
 from pyconsul_agent.server.evidence.commits import CommitProbe
 from pyconsul_agent.server.evidence.links import LinkProbe
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.structs.operator import Headroom, RaftStats, ServerEvidence
 from pyconsul_agent.structs.raft import Server
 

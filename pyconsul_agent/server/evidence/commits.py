@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections import deque
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.ticks import next_tick
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.telemetry.stopwatch import Stopwatch

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from pyconsul_agent.aio.supervisor import is_cancelling
+from pyconsul_agent.aio.tasks import run_all
+from pyconsul_agent.aio.ticks import next_tick
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.supervisor import is_cancelling
-from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.env.ticks import next_tick
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
-from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.structs.raft import Server
 from pyconsul_agent.wire.netrpc import strip_error_prefixes

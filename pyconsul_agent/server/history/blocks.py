@@ -18,7 +18,7 @@ from typing import Any
 import msgpack
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.history.row_types import (
     FORM,
     INDEX,

@@ -6,7 +6,7 @@ This module does no I/O.
 from __future__ import annotations
 
 from pyconsul_agent.acl.authorizer import Authorizer
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.history import Change, IndexedChanges
 from pyconsul_agent.structs.kv import DirEntry

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 from pyconsul_agent.structs.base import is_identical
 from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse

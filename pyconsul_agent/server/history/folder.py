@@ -20,9 +20,9 @@ from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block
 from pyconsul_agent.server.history.lookup import (

@@ -16,8 +16,8 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise, takewhile
 from operator import attrgetter, itemgetter
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import setting

@@ -6,13 +6,13 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.agreed_time import AgreedTime
 from pyconsul_agent.server.config import ServerConfig

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import NamedTuple
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.server.history.row_types import FORM, KEY, KEY_SET, Row
 from pyconsul_agent.server.history.rows import value_bytes_of
 

@@ -9,7 +9,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Sequence
 
-from pyconsul_agent.env.pacing import Pacer
+from pyconsul_agent.aio.pacing import Pacer
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.server.history.blocks import BLOCK_BYTES, Block, split_rows
 from pyconsul_agent.server.history.journal import Journal

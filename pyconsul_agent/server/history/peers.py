@@ -7,9 +7,9 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 from operator import attrgetter
 
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.history.pages import trim_to_page

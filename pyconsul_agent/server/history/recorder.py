@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history.journal import REASON_BEHIND_SNAPSHOT, REASON_DEFECT, REASON_TOO_OLD, Journal
 from pyconsul_agent.server.history.metadata import UNKNOWN_TERM

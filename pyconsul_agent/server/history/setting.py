@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.structs.history import FROM_CONFIGURATION, FROM_DEFAULT
 

@@ -10,11 +10,11 @@ from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from typing import Any
 
 from pyconsul_agent.acl.filters import HIDDEN
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, RPCError, truncate_message
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
 from pyconsul_agent.state.keys import row_id

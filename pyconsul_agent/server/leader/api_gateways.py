@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from itertools import groupby
 
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.api_gateway import EntryWrite, pending_writes

@@ -10,14 +10,13 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Protocol
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.directory import servers_by_id
 from pyconsul_agent.server.leader.server_health import (
     VOTER,
     LeaderPosition,
@@ -28,6 +27,7 @@ from pyconsul_agent.server.leader.server_health import (
     promotable_servers,
     removable_servers,
 )
+from pyconsul_agent.server.membership.directory import servers_by_id
 from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store

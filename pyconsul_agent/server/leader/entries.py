@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.config_entry import UPSERT_CAS
 from pyconsul_agent.server.endpoints.shared import propose

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.capabilities import VersionGate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.pacing import run_paced
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.state.external_checks import UNATTENDED, Runners, external_checks

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.capabilities import (
     parse_version,
     servers_lacking,
 )
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server import metadata_tables
 from pyconsul_agent.server.config import ServerConfig

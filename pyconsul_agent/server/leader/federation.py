@@ -13,16 +13,16 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from typing import Any
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.datacenters import Datacenters
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
+from pyconsul_agent.server.membership.datacenters import Datacenters
 from pyconsul_agent.server.protocols import Proposer, RemoteCaller
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import health, system
 from pyconsul_agent.state.keys import kind_index_name
 from pyconsul_agent.state.registration import same_check

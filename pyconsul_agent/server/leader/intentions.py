@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.server.endpoints.config_entry import UPSERT

@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.metadata_tables import KEY_AGES

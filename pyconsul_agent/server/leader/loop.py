@@ -12,12 +12,12 @@ from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from typing import Any, Protocol
 
-from pyconsul_agent.env.defect_record import TaskKind
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.supervisor import Supervisor
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.defect_record import TaskKind
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.supervisor import Supervisor
+from pyconsul_agent.aio.tasks import TaskOwner
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import (
     LeadershipLost,
     RPCError,

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import cmp_to_key
 from itertools import permutations
 
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.serf.consul import ServerInfo
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration, GoTime, seconds
 from pyconsul_agent.structs.member import MemberStatus

@@ -13,12 +13,12 @@ import asyncio
 import heapq
 from collections.abc import Callable, Iterable
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.defect_record import TaskKind
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.supervisor import Supervisor
+from pyconsul_agent.aio.defect_record import TaskKind
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.supervisor import Supervisor
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement
 from pyconsul_agent.state.keys import row_id

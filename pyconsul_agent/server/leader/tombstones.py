@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.protocols import Measure, Proposer, discard_measurement

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import RaftError, RPCError
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.features import POLL_INTERVAL_S, FeatureEnabler

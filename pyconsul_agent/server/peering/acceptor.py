@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, RPCError
 from pyconsul_agent.fsm.opaque.peering import PROMOTE
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.peering.leader import TERMINATED_MESSAGE, PeeringStreams, wait_until_closed
 from pyconsul_agent.server.peering.rows import PeeringRows, is_same_secret, secrets_request
 from pyconsul_agent.server.peering.session import Receive, Send

@@ -6,19 +6,19 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from pyconsul_agent import hostport
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Env, open_stream
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.env.timeouts import timeout
-from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.error_codes import ErrorCode, find_code
 from pyconsul_agent.errors import ConsulError, DecodeError, NetError
+from pyconsul_agent.primitives import hostport
 from pyconsul_agent.runtime.rpc.grpc_client import DuplexCall, duplex_call
 from pyconsul_agent.server.peering.status import sanitize_peer_text
 from pyconsul_agent.structs.peering import ExchangeRequest, Peering, RemoteInfo
+from pyconsul_agent.tls.contexts import TLSMaterial, TLSSettings
+from pyconsul_agent.tls.pem import certificates
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from pyconsul_agent.wire.grpc import GRPCError, encode_message
 from pyconsul_agent.wire.peering import (
     EXCHANGE_PATH,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.server.peering.gateways import exported_proxies, mesh_gateways
 from pyconsul_agent.server.peering.identity import own_trust_bundle
 from pyconsul_agent.server.peering.instances import exported_form, without_oversized

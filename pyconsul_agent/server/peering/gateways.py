@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_agent import hostport
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives import hostport
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import catalog, config_entry, health, mesh_exports
 from pyconsul_agent.state.config_exports import CHAIN_KINDS
 from pyconsul_agent.state.discovery_chain import is_http_like

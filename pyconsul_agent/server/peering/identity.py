@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent import hostport, patterns
-from pyconsul_agent.env import issuing
+from pyconsul_agent.primitives import hostport, patterns
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.server.config import ServerConfig
-from pyconsul_agent.server.datacenters import Datacenters
+from pyconsul_agent.server.membership.datacenters import Datacenters
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX, gateway_addresses, peers_through_gateways
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.state.keys import SINGLETON_KEY
@@ -16,6 +15,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.connect_ca import trust_domain
 from pyconsul_agent.structs.peering import PORT_TAG, Peering, TrustBundle
+from pyconsul_agent.tls import issuing
 
 ROOTS_MAX = 32
 ROOT_CHARACTERS_MAX = 16 * 1024

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice
 
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.aio.tasks import run_all
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.rate import TokenBucket
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.rate import TokenBucket
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.peering.gateways import ADDRESSES_MAX

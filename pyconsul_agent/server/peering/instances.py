@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.shared import node_id_problem
 from pyconsul_agent.server.peering.stream import StreamError
 from pyconsul_agent.state.keys import peer_key

@@ -5,12 +5,9 @@ from __future__ import annotations
 import ssl
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.pem import certificates
-from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
 from pyconsul_agent.errors import ConsulError
-from pyconsul_agent.hostport import endpoint
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.rpc.grpc_port import GRPCPort
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 from pyconsul_agent.server.core import Core
@@ -18,6 +15,9 @@ from pyconsul_agent.server.peering.identity import own_trust_bundle
 from pyconsul_agent.state import connect_ca
 from pyconsul_agent.structs.connect_ca import IssuedCert
 from pyconsul_agent.structs.peering import PORT_TAG
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.contexts import TLSMaterial, TLSSettings
+from pyconsul_agent.tls.pem import certificates
 from pyconsul_agent.wire.peering import server_name
 from pyconsul_agent.wire.spiffe import SERVER, Identity
 

@@ -7,7 +7,7 @@ from hmac import compare_digest
 
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError
 from pyconsul_agent.fsm.opaque import peering as stored
-from pyconsul_agent.record import Record, field, replace
+from pyconsul_agent.primitives.record import Record, field, replace
 from pyconsul_agent.server.metadata_tables import (
     DELETED_PEERINGS,
     PEERING_SIGNING_KEY,

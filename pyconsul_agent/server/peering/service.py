@@ -8,10 +8,10 @@ from contextlib import suppress
 from functools import partial
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.timeouts import timeout
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import PermissionDenied, RPCError, UnknownMethod
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 from pyconsul_agent.server.ca.csr import parse_leaf_csr
 from pyconsul_agent.server.connect_switch import ConnectSwitch

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.server.peering.exporter import Exporter
 from pyconsul_agent.server.peering.importer import Importer
 from pyconsul_agent.server.peering.rows import PeeringRows

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.structs.base import GoTime, to_go_time
 from pyconsul_agent.structs.peering import StreamStatus
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import hashlib
 
 from pyconsul_agent.errors import ConsulError, DecodeError
-from pyconsul_agent.rate import TokenBucket
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.rate import TokenBucket
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.wire.grpc import Status
 from pyconsul_agent.wire.peering import (
     ADDRESSES_TYPE_URL,

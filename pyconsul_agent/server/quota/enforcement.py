@@ -11,17 +11,17 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.ticks import next_tick
+from pyconsul_agent.aio.timeouts import sleep
+from pyconsul_agent.budget.cache_budget import MIB
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.cache_budget import MIB
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.memory import read_anonymous_bytes, read_memory_limit
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.ticks import next_tick
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import QuotaExceeded, RaftError, Retryable, StorageError
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.quorum import quorum_size
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.runtime.raft.proposals import current_actor
 from pyconsul_agent.server.config import ServerConfig

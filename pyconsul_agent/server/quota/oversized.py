@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.env.cache_budget import MIB
+from pyconsul_agent.budget.cache_budget import MIB
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.quota.resources import QUOTA_KEY
 from pyconsul_agent.server.quota.usage import size_text

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.env.cache_budget import MIB
-from pyconsul_agent.record import Record
+from pyconsul_agent.budget.cache_budget import MIB
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.operator import Headroom
 
 QUOTA_KEY = "limits.state_max_bytes"

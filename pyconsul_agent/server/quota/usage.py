@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.server.quota.growth import SMALL_TABLE_ROWS
 from pyconsul_agent.state.row_sizes import key_size
 from pyconsul_agent.state.schema import Tables

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.sim.history import AppliedLog, History, Operation, Violation
 
 REGISTER_OPERATIONS = ("set", "cas", "delete", "delete-cas")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.record import MutableRecord
+from pyconsul_agent.primitives.record import MutableRecord
 from pyconsul_agent.sim.history import AppliedLog, History, Violation
 from pyconsul_agent.structs.requests import KVSRequest
 

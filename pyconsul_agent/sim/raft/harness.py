@@ -14,6 +14,7 @@ import random
 from collections.abc import Callable
 
 from pyconsul_agent.errors import NotLeader, RestoredWhileCommitting
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import (
     Change,
@@ -24,7 +25,6 @@ from pyconsul_agent.raft.types import (
     Role,
     TicketResult,
 )
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.sim.raft.invariants import HashStateMachine, InvariantChecker, Node, require
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,

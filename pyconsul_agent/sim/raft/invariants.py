@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import zlib
 
+from pyconsul_agent.primitives.record import MutableRecord, field, replace
 from pyconsul_agent.raft import messages
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
@@ -19,7 +20,6 @@ from pyconsul_agent.raft.types import (
     Request,
     Role,
 )
-from pyconsul_agent.record import MutableRecord, field, replace
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,
     AppendEntriesResponse,

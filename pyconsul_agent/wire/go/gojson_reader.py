@@ -15,8 +15,8 @@ from collections.abc import Callable, Mapping
 from functools import cache, partial
 from typing import Any, NamedTuple, NoReturn, TypeVar
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs.base import Duration, GoTime
 from pyconsul_agent.structs.catalog import ServiceConnect
 from pyconsul_agent.structs.checks import IGNORED_CHECK_KEYS, CheckType, Expectation

@@ -16,8 +16,8 @@ from __future__ import annotations
 import datetime
 import struct
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.structs.base import ZERO_TIME_UNIX_SECONDS, GoTime
 from pyconsul_agent.wire.go.gotypes import quote
 

@@ -12,7 +12,7 @@ import base64
 import binascii
 from typing import TYPE_CHECKING, cast
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 
 if TYPE_CHECKING:  # the blocking client imports this module, and works without msgspec
     from pyconsul_agent.structs.base import Duration

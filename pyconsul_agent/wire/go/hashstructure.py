@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from functools import cache, lru_cache
 from typing import Any
 
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.config_effect import AFTER_1_16
 

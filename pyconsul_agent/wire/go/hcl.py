@@ -16,9 +16,9 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from pyconsul_agent import patterns
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 
 CHARACTERS_MAX = 4 * 1024 * 1024
 """The maximum length of an HCL document."""

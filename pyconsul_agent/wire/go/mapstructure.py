@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Mapping
 from functools import cache
 from typing import Any, TypeVar, cast
 
-from pyconsul_agent.record import Record, fields, is_record
+from pyconsul_agent.primitives.record import Record, fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation

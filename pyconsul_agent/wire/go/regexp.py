@@ -11,8 +11,8 @@ import re
 from functools import lru_cache
 from typing import Any
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 
 NO_RE2 = "regular expressions need the package google-re2, which is not installed with this agent"
 CHARACTERS_MAX = 4096

@@ -20,8 +20,8 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from pyconsul_agent.env.daemon.heap import MAINTENANCE_INTERVAL_S
 from pyconsul_agent.env.descriptors import raise_limit
-from pyconsul_agent.env.heap import MAINTENANCE_INTERVAL_S
 from scripts.lib.bench.frame import OURS, PER_TXN, Make, Server, fleet, parser, until
 from tests.support.processes import HTTP_PORT, ROOT
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from unittest import mock
 
-from pyconsul_agent.agent.cache import HEALTH_NODES, Cache
+from pyconsul_agent.agent.cache.reads import HEALTH_NODES, Cache
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.streaming import StreamingClient
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.sim.cluster import Cluster

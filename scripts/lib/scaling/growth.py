@@ -13,9 +13,9 @@ from functools import partial
 from types import SimpleNamespace
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
-from pyconsul_agent.server.feeds import Feeds
+from pyconsul_agent.server.grpc.feeds import Feeds
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.state import health, registration
 from pyconsul_agent.state.store import Store

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.checkers import blocking, monotone_index
 from pyconsul_agent.sim.history import History, Operation, Violation
 from tests.support.checkers import holders, real_time, register, watched

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 from pyconsul_agent.sim.history import Operation
 
 Calm = list[tuple[float, float]]

@@ -18,7 +18,7 @@ import pytest
 from conformance.acl.matrix import FOLDER, GOSSIP_KEY, UNKNOWN_SECRET, Replay
 from pyconsul_agent.acl.methods import ACCESS_BY_METHOD
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import to_go_time
 from pyconsul_agent.structs.catalog import Node, NodeService

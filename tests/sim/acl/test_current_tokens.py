@@ -6,9 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
 from pyconsul_agent.server.acl.startup import POLL_S
-from pyconsul_agent.server.catch_up import CatchUp
+from pyconsul_agent.server.reads.catch_up import CatchUp
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.support.acl_cluster import API, ROOT, rule, simulate
 from tests.support.slow_replay import ENTRY_COUNT, slow_replay

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.agent.orphaned_checks import OrphanedChecks
+from pyconsul_agent.agent.services.orphaned_checks import OrphanedChecks
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.errors import Refused, RPCError
 from pyconsul_agent.server.acl.orphaned_checks import OUTPUT

@@ -6,7 +6,7 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.server.acl.resolver import ServerTokens
-from pyconsul_agent.server.feeds import Feeds, Reader
+from pyconsul_agent.server.grpc.feeds import Feeds, Reader
 from tests.support.acl_cluster import rule, simulate
 
 pytestmark = pytest.mark.gate

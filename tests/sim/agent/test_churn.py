@@ -9,10 +9,10 @@ from functools import partial
 import pytest
 
 from conformance.dns.replies import packet
-from pyconsul_agent.agent.cache_table import CACHE_ENTRIES_MAX, CacheLimits
+from pyconsul_agent.agent.cache.table import CACHE_ENTRIES_MAX, CacheLimits
 from pyconsul_agent.app import factories
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.gc_pause import pause_gc
+from pyconsul_agent.primitives.bounded import BoundedCache
 from tests.sim.enrollment_support import simulate
 from tests.support.acl_cluster import API
 
@@ -48,7 +48,7 @@ LONG_LIVED_TYPES = {
     "_Call",
     "_ServedStream",
 }
-"""These live long enough to be frozen (`env/heap.py`), after which only reference counts free them promptly."""
+"""These live long enough to be frozen (`env/daemon/heap.py`), after which only reference counts free them promptly."""
 
 
 async def use_name(site, node, name):

@@ -7,7 +7,7 @@ from itertools import combinations
 import pytest
 
 from pyconsul_agent.capabilities import VersionGate
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints import txn
 from pyconsul_agent.state import health
 from tests.sim.cluster_support import run_example

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.agent.persist import BOOT_ID_FILE
+from pyconsul_agent.agent.services.persist import BOOT_ID_FILE
 from pyconsul_agent.config import build
 from pyconsul_agent.lock_deadlines import RESTART_GRACE_S
 from tests.support.acl_cluster import ROOT, simulate

@@ -7,7 +7,7 @@ import json
 import pytest
 
 from pyconsul_agent.agent.checks.saved_statuses import AGE_S_MAX, FIRST_RUN_S, RESTORED_OUTPUT, inherited_key
-from pyconsul_agent.agent.persist import STATUSES_FILE, encode_statuses, read_boot_id
+from pyconsul_agent.agent.services.persist import STATUSES_FILE, encode_statuses, read_boot_id
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.sim.cluster import DATA_DIR

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.checkers import (
     agreement,
     blocking,

@@ -8,11 +8,11 @@ from contextlib import asynccontextmanager
 import pytest
 from pydantic import BaseModel
 
+from pyconsul_agent.api.balancing.tables import LEADER_CHECK_INTERVAL_S, Table
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import read_call
 from pyconsul_agent.api.live_settings import LiveSettings
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.api.tables import LEADER_CHECK_INTERVAL_S, Table
 from pyconsul_agent.api.transport import build_reply
 from tests.sim.cluster_support import run_example
 

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.agent.persist import read_boot_id
+from pyconsul_agent.agent.services.persist import read_boot_id
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from tests.sim.cluster_support import run_example

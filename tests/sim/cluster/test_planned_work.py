@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.server.drain import HANDOVER_TIMEOUT_S, RELEASE_TIMEOUT_S
+from pyconsul_agent.server.membership.drain import HANDOVER_TIMEOUT_S, RELEASE_TIMEOUT_S
 from tests.sim.cluster_support import another_leader, run_example
 from tests.support.tiers import gated
 

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from pyconsul_agent.agent.antientropy import AntiEntropy
-from pyconsul_agent.agent.persist import BOOT_ID_FILE
+from pyconsul_agent.agent.services.antientropy import AntiEntropy
+from pyconsul_agent.agent.services.persist import BOOT_ID_FILE
 from tests.sim.cluster_support import run_example
 
 pytestmark = pytest.mark.gate

@@ -8,12 +8,12 @@ import time
 import pytest
 from cryptography import x509
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
-from pyconsul_agent.server.anonymous import AgentCertificates
+from pyconsul_agent.server.calls.anonymous import AgentCertificates
 from pyconsul_agent.sim.certificates import TLS_FILES, TLS_SETTINGS, enable_tls
 from pyconsul_agent.structs.connect_ca import CASignRequest
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, active, builtin
 from tests.sim.source_address_support import record_sources

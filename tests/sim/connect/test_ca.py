@@ -9,13 +9,13 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca import csr as requests
 from pyconsul_agent.structs.connect_ca import RATE_LIMITED, CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN, INTERNAL_INTENTION_UPSTREAMS
 from pyconsul_agent.structs.requests import ServiceSpecificRequest
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.contexts import AgentTLS
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin, chain
 from tests.support.acl_cluster import ROOT, denial, rule, simulate
 

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.methods import CONNECT_CA_SIGN_INTERMEDIATE
+from pyconsul_agent.tls import issuing
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, ROOTS, WEB, active, builtin
 from tests.sim.connect_intermediates_support import DAY_S, ON_VAULT, VAULT, path_to, start_vault
 from tests.support.acl_cluster import ROOT, USER_ADDRESS, rule, simulate

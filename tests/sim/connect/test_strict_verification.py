@@ -7,9 +7,9 @@ import time
 import pytest
 
 from pyconsul_agent.cli import certificates as tls_command
-from pyconsul_agent.env import issuing
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates as enrollment
 from pyconsul_agent.structs.enrollment import Trust
+from pyconsul_agent.tls import issuing
 from tests.sim.connect_ca_support import CONFIGURE, LEAF, ON, active, builtin
 from tests.support.acl_cluster import ROOT, simulate
 from tests.support.certificates import Authority

@@ -6,10 +6,10 @@ from itertools import pairwise
 import pytest
 
 from pyconsul_agent.agent.outgoing.request import BadRequest, Request, follow_redirect
-from pyconsul_agent.env import issuing
 from pyconsul_agent.server.ca.settings import CASettings, initial_configuration, vault_settings
 from pyconsul_agent.server.ca.vault_login import LoginFailures, auth_method
 from pyconsul_agent.sim.disk import SimFiles
+from pyconsul_agent.tls import issuing
 from tests.sim.connect_ca_support import CONFIGURE, ON, ROOTS, active
 from tests.sim.connect_intermediates_support import ON_VAULT, VAULT, path_to, start_vault
 from tests.support.acl_cluster import USER_ADDRESS, simulate

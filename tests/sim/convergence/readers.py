@@ -8,12 +8,13 @@ from contextlib import aclosing, closing, suppress
 from pydantic import BaseModel
 
 from conformance.differences.xds_stream import Stream
-from pyconsul_agent.agent import proxy_reads
-from pyconsul_agent.api import tables, watching
+from pyconsul_agent.agent.mesh import proxy_reads
+from pyconsul_agent.api import watching
+from pyconsul_agent.api.balancing import tables
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
+from pyconsul_agent.api.endpoints.health import read_instances
 from pyconsul_agent.api.errors import NoAnswer
-from pyconsul_agent.api.health import read_instances
 from pyconsul_agent.api.transport import build_reply
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import ConsulError

@@ -10,8 +10,8 @@ from functools import partial
 
 import pytest
 
-from pyconsul_agent.agent.cache_table import CacheLimits
-from pyconsul_agent.api import tables
+from pyconsul_agent.agent.cache.table import CacheLimits
+from pyconsul_agent.api.balancing import tables
 from pyconsul_agent.app import factories
 from pyconsul_agent.server.leader import tombstones
 from pyconsul_agent.sim.net import LinkOptions

@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from pyconsul_agent.env import defect_record
+from pyconsul_agent.aio import defect_record
 from pyconsul_agent.sim.cluster import DATA_DIR
 from tests.sim import alerts_support
 from tests.sim.alerts_support import in_office

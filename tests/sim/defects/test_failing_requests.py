@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.mux import MuxStream
-from pyconsul_agent.server.read_shortcuts import ServerReads
+from pyconsul_agent.server.reads.read_shortcuts import ServerReads
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import KeyRequest
 from pyconsul_agent.wire import msgpack, yamux

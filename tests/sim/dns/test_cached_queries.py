@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from conformance.dns.replies import packet
-from pyconsul_agent.agent.cache import FETCH_PATIENCE_S
+from pyconsul_agent.agent.cache.reads import FETCH_PATIENCE_S
 from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import ROOT, simulate
 

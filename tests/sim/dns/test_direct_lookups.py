@@ -10,9 +10,9 @@ import pytest
 from pyconsul_agent.interfaces.dns import direct, lookup, reply_cache, resolve
 from pyconsul_agent.interfaces.dns.lookup import Lookups
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.session import BURST_S
-from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.server.calls.dispatch import Dispatcher
 from pyconsul_agent.telemetry.registry import Series
 from pyconsul_agent.wire import dns
 from tests.support.acl_cluster import ROOT, rule

@@ -6,7 +6,8 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.agent import cache, cache_refresh
+from pyconsul_agent.agent.cache import reads as cache
+from pyconsul_agent.agent.cache import refresh as cache_refresh
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import example
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from pyconsul_agent.budget.large_reads import REPEAT_WAIT_S, SENDING_MAX, Reader
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.large_reads import REPEAT_WAIT_S, SENDING_MAX, Reader
 from pyconsul_agent.env.memory import AgentMemory
 from tests.support.acl_cluster import HTTP_PORT, ROOT, simulate
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.peering import PeeringSignRequest
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.peering import decode_token
 from tests.sim.peering_support import simulate
 

@@ -5,9 +5,8 @@ from contextlib import suppress
 
 import pytest
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.peering import importer
 from pyconsul_agent.server.peering.dialer import DialFailed, _first_reply
 from pyconsul_agent.structs import methods
@@ -15,6 +14,7 @@ from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.connect_ca import CASignRequest
 from pyconsul_agent.structs.health import CheckServiceNode, HealthCheck
 from pyconsul_agent.structs.peering import PeeringSignRequest, TrustBundle
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire import peering as wire
 from pyconsul_agent.wire import subscribe
 from pyconsul_agent.wire.grpc import GRPCError, encode_message

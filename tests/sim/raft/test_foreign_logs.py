@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.raft import LogState, Suffrage
 from tests.sim.cluster_support import FAST, run_example
 

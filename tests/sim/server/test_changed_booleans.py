@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.entry_mark import from_consul

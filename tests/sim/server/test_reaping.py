@@ -5,7 +5,7 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.agent.antientropy import AntiEntropy
+from pyconsul_agent.agent.services.antientropy import AntiEntropy
 from pyconsul_agent.sim.world import World
 from tests.sim.cluster_support import Example
 from tests.sim.single import send

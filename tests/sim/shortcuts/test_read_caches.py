@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.env.read_cache import ReadCache
+from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.interfaces.dns import server as dns_server
 from pyconsul_agent.interfaces.dns.shortcuts import DNSShortcuts
 from pyconsul_agent.interfaces.http.server import forwarded, message
@@ -17,7 +17,7 @@ from pyconsul_agent.interfaces.http.server.shortcuts import Shortcuts
 from pyconsul_agent.runtime.rpc import decoded_replies
 from pyconsul_agent.runtime.rpc.session import ServerSession
 from pyconsul_agent.server.endpoints.shared import propose
-from pyconsul_agent.server.query_cache import QueryCache
+from pyconsul_agent.server.reads.query_cache import QueryCache
 from pyconsul_agent.sim.http_client import parse
 from pyconsul_agent.state import health, read_log
 from pyconsul_agent.structs.catalog import NodeService

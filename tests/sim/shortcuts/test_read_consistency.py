@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.history import Operation
 from tests.support.checkers import register
 from tests.support.example_cluster import PLACES, example

@@ -13,8 +13,8 @@ from pyconsul_agent.interfaces.http.server.connection import Connection
 from pyconsul_agent.interfaces.http.server.reader import RequestReader
 from pyconsul_agent.interfaces.http.server.response_batch import RESPONSES_MAX
 from pyconsul_agent.runtime.rpc.session import BATCH_CALLS_MAX
-from pyconsul_agent.server import read_shortcuts
-from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.server.calls.dispatch import Dispatcher
+from pyconsul_agent.server.reads import read_shortcuts
 from pyconsul_agent.wire import dns, msgpack
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import PLACES, WARM, example

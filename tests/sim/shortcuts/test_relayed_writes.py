@@ -10,7 +10,7 @@ import pytest
 
 from pyconsul_agent.client.shortcuts import ClientWrites
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.write_shortcuts import ServerWrites
+from pyconsul_agent.server.calls.write_shortcuts import ServerWrites
 from pyconsul_agent.sim.owner import CURRENT_OWNER
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire import msgpack, unknown_fields, yamux

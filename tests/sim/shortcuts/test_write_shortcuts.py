@@ -9,8 +9,8 @@ import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.runtime.raft import proposals
-from pyconsul_agent.server.request_limits import RequestRates
-from pyconsul_agent.server.write_shortcuts import ServerWrites
+from pyconsul_agent.server.calls.request_limits import RequestRates
+from pyconsul_agent.server.calls.write_shortcuts import ServerWrites
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.telemetry.registry import Series
 from tests.sim.writes_support import ACLS, put, request, slow_followers

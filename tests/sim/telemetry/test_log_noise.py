@@ -5,7 +5,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyconsul_agent.agent.proxy_reads import ProxyReads
+from pyconsul_agent.agent.mesh.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import RPCError

@@ -5,10 +5,10 @@ import json
 
 import pytest
 
-from pyconsul_agent.rate import TokenBucket
+from pyconsul_agent.primitives.rate import TokenBucket
 from pyconsul_agent.serf.effects import ReplaceSnapshot
+from pyconsul_agent.server.calls.request_limits import RequestRates
 from pyconsul_agent.server.leader.tombstones import TombstoneReaper
-from pyconsul_agent.server.request_limits import RequestRates
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.methods import CATALOG_SERVICE_NODES, HEALTH_SERVICE_NODES

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.capabilities import VersionGate
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.config_requests import ConfigEntryListAllRequest
 from pyconsul_agent.structs.header_patterns import source_for_older_agents

@@ -6,7 +6,7 @@ import pytest
 
 from pyconsul_agent.config.options import Limits
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire import dns
 from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import send, with_agents

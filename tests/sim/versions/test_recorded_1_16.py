@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.server.grpc_peering import peering_methods
+from pyconsul_agent.server.grpc.peering import peering_methods
 from pyconsul_agent.sim.env import WALL_START_NS
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.config_entry import without_local_fields

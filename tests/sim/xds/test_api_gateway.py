@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.interfaces.xds import RESEND_INTERVAL_S
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.config_api_gateway import HTTPFilters

@@ -5,10 +5,10 @@ import re
 
 import pytest
 
-from pyconsul_agent.agent import proxy_watch
-from pyconsul_agent.env import issuing
+from pyconsul_agent.agent.mesh import proxy_watch
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire import peering as wire
 from pyconsul_agent.wire import xds
 from pyconsul_agent.xds.listeners import gateway_addresses

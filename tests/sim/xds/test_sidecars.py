@@ -5,8 +5,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from pyconsul_agent.agent.cache import Cache
-from pyconsul_agent.agent.proxy_reads import ProxyReads
+from pyconsul_agent.agent.cache.reads import Cache
+from pyconsul_agent.agent.mesh.proxy_reads import ProxyReads
 from pyconsul_agent.config import build
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.wire import xds

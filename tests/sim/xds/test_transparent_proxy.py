@@ -7,7 +7,7 @@ import pytest
 
 from conformance.differences.envoy import is_allowed
 from conformance.differences.xds_stream import Stream
-from pyconsul_agent.agent.proxy_watch import ProxyWatch
+from pyconsul_agent.agent.mesh.proxy_watch import ProxyWatch
 from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.wire import xds
 from pyconsul_agent.xds import clusters

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
-from pyconsul_agent.record import MutableRecord, field, replace
+from pyconsul_agent.primitives.record import MutableRecord, field, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.consul import AgentTags, LanRules, client_tags
 from pyconsul_agent.serf.core import Serf

@@ -12,7 +12,7 @@ import random
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from pyconsul_agent.record import MutableRecord, field, fields, replace
+from pyconsul_agent.primitives.record import MutableRecord, field, fields, replace
 from pyconsul_agent.serf.config import SerfConfig
 from pyconsul_agent.serf.core import Serf
 from pyconsul_agent.serf.effects import QueryReceived, Reconnect, SendUserMessage, SerfEffect

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any
 from urllib.parse import urlencode
 
-from pyconsul_agent.env.tasks import run_until_first_done
+from pyconsul_agent.aio.tasks import run_until_first_done
 from pyconsul_agent.sim.cluster import HTTP_PORT, Cluster, ConditionNotMet, Node
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.history import Violation

@@ -7,20 +7,20 @@ from itertools import pairwise
 import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED, PermissionRevoked
-from pyconsul_agent.agent import cache as caches
-from pyconsul_agent.agent.cache import Cache, cache_key
-from pyconsul_agent.agent.cache_outages import PROBE_INTERVAL_S
-from pyconsul_agent.agent.cache_refresh import LEADER_READS_MAX
-from pyconsul_agent.agent.cache_table import (
+from pyconsul_agent.agent.cache import reads as caches
+from pyconsul_agent.agent.cache.outages import PROBE_INTERVAL_S
+from pyconsul_agent.agent.cache.reads import Cache, cache_key
+from pyconsul_agent.agent.cache.refresh import LEADER_READS_MAX
+from pyconsul_agent.agent.cache.table import (
     BYTES_PER_ENTRY,
     IN_USE_S,
     LAST_GET_TTL_S,
     CacheLimits,
     estimate_encoded_size,
 )
-from pyconsul_agent.env.cache_budget import BUDGET_BYTES_MAX, CacheBudget
+from pyconsul_agent.budget.cache_budget import BUDGET_BYTES_MAX, CacheBudget
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import ServiceNode
 from pyconsul_agent.structs.requests import (

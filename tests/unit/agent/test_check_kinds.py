@@ -20,7 +20,7 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import KINDS, CheckType, check_problem, check_type_name, runs_code

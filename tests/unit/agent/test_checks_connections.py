@@ -15,9 +15,9 @@ from pyconsul_agent.agent.checks.runners import create_probe, split_address
 from pyconsul_agent.env import dialing
 from pyconsul_agent.env.net_errors import error_text
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import CheckTLS, TLSMaterial, TLSSettings
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.tls.contexts import CheckTLS, TLSMaterial, TLSSettings
 from tests.support.certificates import Authority
 from tests.support.checks import make_tools
 from tests.support.loops import run_async, until_clean

@@ -6,10 +6,10 @@ import pytest
 
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import AgentTLS, TLSMaterial, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_client import system_trust_context
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.tls.client import system_trust_context
+from pyconsul_agent.tls.contexts import AgentTLS, TLSMaterial, TLSSettings, load_contexts
 from tests.support.addresses import worker_ip
 from tests.support.certificates import Authority
 from tests.support.checks import outcome

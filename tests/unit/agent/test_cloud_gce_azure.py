@@ -10,11 +10,11 @@ from pyconsul_agent.agent.cloud.azure import AzureProvider
 from pyconsul_agent.agent.cloud.gce import GCEProvider
 from pyconsul_agent.agent.cloud.settings import parse_settings
 from pyconsul_agent.app.factories import make_http_client
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import stream_protocol
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.contexts import AgentTLS
 from tests.support.cloud_mocks import CLIENT_SECRET, REFRESH_TOKEN, SCALE_SET, Clouds, instance, interface
 from tests.support.loops import run_sim
 

@@ -10,9 +10,9 @@ import pytest
 from pyconsul_agent.agent.cloud.kubeconfig import SERVICE_ACCOUNT_DIR, Credentials
 from pyconsul_agent.agent.cloud.kubernetes import RETRIES_MAX, KubernetesProvider, pod_address
 from pyconsul_agent.app.factories import make_http_client
-from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.tls.pem import certificates
 from tests.support.certificates import Authority
 from tests.support.cloud import APIServer, pod
 from tests.support.loops import run_sim

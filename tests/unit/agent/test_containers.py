@@ -11,12 +11,12 @@ from pyconsul_agent.acl.resolved import UnrestrictedResolver
 from pyconsul_agent.agent.containers.description import container_services
 from pyconsul_agent.agent.containers.registration import ContainerRegistrar
 from pyconsul_agent.agent.outgoing.docker_engine import DockerEngine
-from pyconsul_agent.agent.registry import NotTTL
+from pyconsul_agent.agent.services.registry import NotTTL
 from pyconsul_agent.app.factories import make_container_registrar
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from tests.support.checks import make_client

@@ -10,14 +10,14 @@ from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.agent.checks.runners import CheckDependencies
 from pyconsul_agent.agent.containers.description import SOURCE_META, container_services
-from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.agent.persist import Persistence
-from pyconsul_agent.agent.registry import CheckSettings, Registry
+from pyconsul_agent.agent.services.local import LocalState, NodeInfo
+from pyconsul_agent.agent.services.persist import Persistence
+from pyconsul_agent.agent.services.registry import CheckSettings, Registry
 from pyconsul_agent.app.factories import make_container_registrar
 from pyconsul_agent.config.options import Options, Resolved
 from pyconsul_agent.env.real import RealClock, RealFiles, real_env
 from pyconsul_agent.errors import NoServers
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.checks import CheckType

@@ -6,7 +6,7 @@ import json
 import pytest
 
 from pyconsul_agent.agent.containers.description import container_services
-from pyconsul_agent.api.checks import Check
+from pyconsul_agent.api.endpoints.checks import Check
 from pyconsul_agent.config.sources import parse_file
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env

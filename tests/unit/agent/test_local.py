@@ -6,11 +6,11 @@ import random
 import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
-from pyconsul_agent.agent import antientropy
-from pyconsul_agent.agent.antientropy import AntiEntropy, scale_factor
-from pyconsul_agent.agent.local import LocalState, NodeInfo
+from pyconsul_agent.agent.services import antientropy
+from pyconsul_agent.agent.services.antientropy import AntiEntropy, scale_factor
+from pyconsul_agent.agent.services.local import LocalState, NodeInfo
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService, NodeServiceList
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.methods import Empty

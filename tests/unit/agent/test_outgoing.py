@@ -11,7 +11,7 @@ from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer, TailBuffer
 from pyconsul_agent.agent.outgoing.url import BadURL, parse
 from pyconsul_agent.errors import NetError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.env import make_env
 from tests.support.check_answers import ACCEPTED_RESPONSES, REJECTED_RESPONSES, WITHOUT_BODY
 from tests.support.checks import WebServer, make_client

@@ -8,9 +8,9 @@ import random
 import pytest
 
 from pyconsul_agent.agent.checks.runners import CheckDependencies
-from pyconsul_agent.agent.local import LocalState, NodeInfo
-from pyconsul_agent.agent.persist import FILE_BYTES_MAX, HOST_ID_FILES, Persistence, TTLState, host_node_id
-from pyconsul_agent.agent.registry import CheckSettings, Registry
+from pyconsul_agent.agent.services.local import LocalState, NodeInfo
+from pyconsul_agent.agent.services.persist import FILE_BYTES_MAX, HOST_ID_FILES, Persistence, TTLState, host_node_id
+from pyconsul_agent.agent.services.registry import CheckSettings, Registry
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.sim.disk import SimDisk, SimFiles
 from pyconsul_agent.structs.base import duration
@@ -401,7 +401,7 @@ def test_check_with_multiple_types_logs_ignored_types_once(folder, monkeypatch):
             registry.add_check(CheckType(check_id="c", name="c", http="http://h", tcp="h:1", **script))
         assert [pairs for _, _, pairs in log.lines] == [{"check": "c", "runs": "http", "ignored": "tcp script"}]
 
-    monkeypatch.setattr("pyconsul_agent.agent.registry.create_probe", lambda *arguments: None)
+    monkeypatch.setattr("pyconsul_agent.agent.services.registry.create_probe", lambda *arguments: None)
     run_with_registry(folder, scenario, log=log, scripts_remote=True)
 
 

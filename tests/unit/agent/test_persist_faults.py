@@ -4,7 +4,7 @@ import errno
 
 import pytest
 
-from pyconsul_agent.agent.persist import Persistence
+from pyconsul_agent.agent.services.persist import Persistence
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.structs.catalog import NodeService
 from tests.support.raft_cluster import Recorder

@@ -7,14 +7,14 @@ from contextlib import aclosing, asynccontextmanager
 import pytest
 
 from conformance.vectors.check_rpc_subscribe import commit, copy_store
-from pyconsul_agent.agent import cache as caches
-from pyconsul_agent.agent.cache import Cache
-from pyconsul_agent.agent.cache_refresh import REFRESH_WAIT_S, SNAPSHOT_TIMEOUT_S, STREAM_IDLE_S, STREAM_RETRY_S
-from pyconsul_agent.agent.cache_table import DEFAULT_LIMITS
-from pyconsul_agent.agent.health_view import HealthView
+from pyconsul_agent.agent.cache import reads as caches
+from pyconsul_agent.agent.cache.health_view import HealthView
+from pyconsul_agent.agent.cache.reads import Cache
+from pyconsul_agent.agent.cache.refresh import REFRESH_WAIT_S, SNAPSHOT_TIMEOUT_S, STREAM_IDLE_S, STREAM_RETRY_S
+from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS
 from pyconsul_agent.client.streaming import NO_GRPC_RETRY_S, StreamingClient
 from pyconsul_agent.errors import DecodeError, NoLeader, NoServers, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.server import RPCServer

@@ -7,8 +7,8 @@ from contextlib import suppress
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.durations import to_seconds
-from pyconsul_agent.api.holds import LockHold, LockSettings
-from pyconsul_agent.api.semaphores import SemaphoreHold
+from pyconsul_agent.api.locking.holds import LockHold, LockSettings
+from pyconsul_agent.api.locking.semaphores import SemaphoreHold
 from pyconsul_agent.api.transport import query_parameter
 
 WRITE_S = 0.003

@@ -5,7 +5,7 @@ import statistics
 
 import pytest
 
-from pyconsul_agent.api import contention
+from pyconsul_agent.api.locking import contention
 from tests.support.loops import run_sim
 from tests.unit.api.busy_lock_support import WRITE_S, request_waits, second_process_waits
 

@@ -7,9 +7,9 @@ import anyio
 import pytest
 
 from pyconsul_agent import Consul, LockTimeout, NoAnswer
-from pyconsul_agent.api import holds
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.client import Client
+from pyconsul_agent.api.locking import holds
 from pyconsul_agent.api.shielding import shielded
 
 KINDS = {

@@ -303,7 +303,8 @@ def test_mocked_sleep_does_not_spin_renewals(consul):
 FROZEN = """
 from freezegun import freeze_time
 with freeze_time("2001-01-01"):
-    from pyconsul_agent.api import acl_rows, rows
+    from pyconsul_agent.api import rows
+    from pyconsul_agent.api.endpoints import acl_rows
 print(rows.parser_for(acl_rows.Token)({"CreateTime": "2020-01-01T00:00:00Z"}).created.year)
 """
 

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from pyconsul_agent.api.deployment import Deployment
+from pyconsul_agent.api.serving.deployment import Deployment
 
 LAYOUTS = [(), ("",), ("a",), ("", ""), ("a", ""), ("", "a"), ("", "", ""), ("a", "", "b"), ("", "b", "")]
 

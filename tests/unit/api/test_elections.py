@@ -11,11 +11,12 @@ import time
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockTimeout, sync
-from pyconsul_agent.api import elections, holds, jobs
+from pyconsul_agent.api import jobs
 from pyconsul_agent.api.caller import BlockingCaller, run_blocking
-from pyconsul_agent.api.election_holds import NO_LOCK_DELAY_S, ElectionHold
-from pyconsul_agent.api.holds import LockSettings
-from pyconsul_agent.api.lock_queue import QueuePlace
+from pyconsul_agent.api.locking import elections, holds
+from pyconsul_agent.api.locking.election_holds import NO_LOCK_DELAY_S, ElectionHold
+from pyconsul_agent.api.locking.holds import LockSettings
+from pyconsul_agent.api.locking.lock_queue import QueuePlace
 from tests.support.waiting import PATIENCE_S, wait_for
 
 KEY = "service/jobs/leader"

@@ -12,7 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from pyconsul_agent import Consul, ConsulError, LockConflict, LockLost, LockTimeout, NoAnswer, sync
-from pyconsul_agent.api import contention, lock_queue
+from pyconsul_agent.api.locking import contention, lock_queue
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 HOLDERS = {

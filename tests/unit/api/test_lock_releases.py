@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent import Consul, LockLost, NoLeader, sync
-from pyconsul_agent.api import releases
-from pyconsul_agent.api.contention import DELAY_S_MAX, ContentionBackoff
+from pyconsul_agent.api.locking import releases
+from pyconsul_agent.api.locking.contention import DELAY_S_MAX, ContentionBackoff
 from tests.support.environments import newest
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
@@ -102,7 +102,7 @@ async def test_waiter_writes_scale_linearly(consul, kind):
 
 
 def test_contention_backoff_elapses_only_while_lock_is_free(monkeypatch):
-    monkeypatch.setattr("pyconsul_agent.api.contention.random.uniform", max)
+    monkeypatch.setattr("pyconsul_agent.api.locking.contention.random.uniform", max)
     contention = ContentionBackoff()
     assert contention.delay_s(0, is_free=True) == 0
     contention.note_lost_race(10)

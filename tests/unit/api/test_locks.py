@@ -11,8 +11,8 @@ import pytest
 
 from pyconsul_agent import LockConflict, LockLost, LockTimeout, NoAnswer, RequestTimeout, sync
 from pyconsul_agent.api.caller import BlockingCaller, run_blocking
-from pyconsul_agent.api.holds import LOCK_FLAGS, LockHold, LockSettings
-from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
+from pyconsul_agent.api.locking.holds import LOCK_FLAGS, LockHold, LockSettings
+from pyconsul_agent.api.locking.semaphores import SEMAPHORE_FLAGS, SemaphoreHold
 
 PATIENCE_S = 60.0
 

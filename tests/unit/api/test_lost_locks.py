@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from pyconsul_agent import LockLost
-from pyconsul_agent.api import interrupts, locks
-from pyconsul_agent.api.instruction_hooks import IS_AVAILABLE, TOOL_IDS
-from pyconsul_agent.api.interrupts import LockInterrupt, ThreadBlock
+from pyconsul_agent.api.locking import interrupts, locks
+from pyconsul_agent.api.locking.instruction_hooks import IS_AVAILABLE, TOOL_IDS
+from pyconsul_agent.api.locking.interrupts import LockInterrupt, ThreadBlock
 from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0

@@ -4,10 +4,10 @@ import pytest
 
 from pyconsul_agent import APIError, Consul, NoAnswer, PermissionDenied, sync
 from pyconsul_agent.api import locality
-from pyconsul_agent.api import registration as registration_module
 from pyconsul_agent.api.errors import TokenNotFound
-from pyconsul_agent.api.placement import Placement
-from pyconsul_agent.bounded import BoundedCache
+from pyconsul_agent.api.serving import registration as registration_module
+from pyconsul_agent.api.serving.placement import Placement
+from pyconsul_agent.primitives.bounded import BoundedCache
 from tests.support.waiting import eventually, wait_for
 
 

@@ -12,8 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent import WebService, pytest_plugin
-from pyconsul_agent.api import registration, self_check, self_request, web_service
 from pyconsul_agent.api.connection import Connection
+from pyconsul_agent.api.serving import registration, self_check, self_request, web_service
 from tests.support.certificates import ServerFiles
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 

@@ -13,7 +13,7 @@ from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.connect import credentials, intentions, watched
 from pyconsul_agent.api.connect.credentials import PeerRefused
 from pyconsul_agent.api.transport import Reply
-from pyconsul_agent.env.pem import certificates, load_key_pair
+from pyconsul_agent.tls.pem import certificates, load_key_pair
 from tests.support.loops import run_async
 from tests.support.mesh import PATIENCE_S, TRUST_DOMAIN, Root, ScriptedAgent, can_echo, serve_application, spiffe_uri
 from tests.support.waiting import eventually

@@ -7,12 +7,12 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.agent.local import LocalState, NodeInfo
+from pyconsul_agent.agent.services.local import LocalState, NodeInfo
 from pyconsul_agent.app.process import HANGUP, TERMINATED, _run_until_stopped, _Signals
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.systemd_notify import SystemdNotifier
+from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.telemetry.logging import parse_level
 from pyconsul_agent.wire import ipc

@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.agent.reload import Definitions, load
+from pyconsul_agent.agent.services.reload import Definitions, load
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.catalog import NodeService, ServiceConnect, ServiceDefinition

@@ -6,8 +6,8 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from pyconsul_agent.agent.joining import JoinFailed
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.app.joins import Joins
-from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import IDTaken, NetError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.member import Member, MemberStatus

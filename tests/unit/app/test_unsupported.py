@@ -10,7 +10,7 @@ from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.files import log_sinks, pid_file
 from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.syslog import SyslogSink
+from pyconsul_agent.env.daemon.syslog import SyslogSink
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World

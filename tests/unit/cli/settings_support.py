@@ -3,7 +3,7 @@
 import sys
 from contextlib import contextmanager
 
-from pyconsul_agent.api.command_calls import key_transaction
+from pyconsul_agent.api.endpoints.command_calls import key_transaction
 from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.sync import Agent
 from tests.unit.cli.versioned_support import consul

@@ -10,7 +10,7 @@ import pytest
 from pyconsul_agent.cli import releases, systemd
 from pyconsul_agent.cli.commands import install, install_containers
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
 from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT

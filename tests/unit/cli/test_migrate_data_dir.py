@@ -15,8 +15,8 @@ import pytest
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import consul_marker, log_file
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage

@@ -11,7 +11,7 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.server.recovery import recover_if_requested
+from pyconsul_agent.server.membership.recovery import recover_if_requested
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server
 from pyconsul_agent.wire import known_servers, msgpack
 from tests.support.loops import run_async

@@ -9,8 +9,8 @@ import shutil
 
 import pytest
 
-from pyconsul_agent.api.holds import LOCK_FLAGS
-from pyconsul_agent.api.semaphores import SEMAPHORE_FLAGS
+from pyconsul_agent.api.locking.holds import LOCK_FLAGS
+from pyconsul_agent.api.locking.semaphores import SEMAPHORE_FLAGS
 from pyconsul_agent.cli.commands import apply, export
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.main import main

@@ -14,9 +14,9 @@ from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
-from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.tls import load_contexts
+from pyconsul_agent.tls.certificates import read_certificate
+from pyconsul_agent.tls.contexts import load_contexts
 from tests.support.platforms import needs_proc
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.1", is_loopback=False, is_default_route=True)]

@@ -16,7 +16,7 @@ from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import troubleshoot
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, dial_member, dns_fault, find_faults
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.support.certificates import Authority, ServerFiles

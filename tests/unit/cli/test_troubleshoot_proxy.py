@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.env.issuing import load_certificate
+from pyconsul_agent.tls.issuing import load_certificate
 from tests.support.api_gateway import certificate
 from tests.unit.cli.golden_support import CLOSED, server
 from tests.unit.cli.versioned_support import consul

@@ -7,8 +7,8 @@ import json
 import pytest
 
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.env.certificates import forbidden_names
-from pyconsul_agent.env.pem import certificates
+from pyconsul_agent.tls.certificates import forbidden_names
+from pyconsul_agent.tls.pem import certificates
 from tests.support.certificates import DAY, Authority, p256_key
 
 CA = Authority(make_key=p256_key)

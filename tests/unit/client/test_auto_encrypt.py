@@ -14,11 +14,11 @@ from conformance.vectors.check_rpc_connections import World
 from pyconsul_agent.client.auto_encrypt import AutoEncrypt, CertificateRequest
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.errors import ConfigError, NetError, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.connect_ca import CARoot, CASignRequest, IndexedCARoots, IssuedCert, SignedResponse
+from pyconsul_agent.tls.contexts import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.wire import msgpack
 from tests.support.certificates import Authority, p256_key
 from tests.support.memory_files import MemoryFiles

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.app.settings import client_config
 from pyconsul_agent.client.node import ClientNode
 from pyconsul_agent.config.options import Options, Resolved
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.listeners import Listeners
 from pyconsul_agent.sim.env import make_env
 from tests.support.loops import run_sim

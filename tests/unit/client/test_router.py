@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.client.server_list import ServerList
 from pyconsul_agent.errors import NoServers, RPCError, RPCRateExceeded
-from pyconsul_agent.rate import TokenBucket
+from pyconsul_agent.primitives.rate import TokenBucket
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.structs.history import ChangesRequest
 from pyconsul_agent.structs.methods import HISTORY_CHANGES, KVS_APPLY, KVS_GET, STATUS_PING, Empty

@@ -9,7 +9,7 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 
 ROOT = Path(__file__).resolve().parents[3]
 IP = "10.0.0.1"

@@ -26,14 +26,14 @@ from pyconsul_agent.app.compose import Agent
 from pyconsul_agent.app.process import INTERRUPT, TERMINATED, _run_until_stopped, log_stream
 from pyconsul_agent.config import build
 from pyconsul_agent.config.sources import parse_file
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.systemd_notify import SystemdNotifier
+from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.cluster.backup.factory import make_backups
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.logging import LogStream
+from pyconsul_agent.tls import issuing
 from tests.sim.enrollment_support import simulate
 from tests.unit.config.option_table_support import (
     IP,

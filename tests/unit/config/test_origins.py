@@ -12,8 +12,8 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.origins import Origins, add_error_locations
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import InterfaceAddress
+from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
 
 INTERFACES = [InterfaceAddress("eth0", "10.0.0.5", 24)]

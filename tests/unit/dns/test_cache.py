@@ -7,10 +7,10 @@ import pytest
 
 from conformance.dns.cases import Catalog
 from conformance.dns.replies import packet
-from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.cache.reads import Cache
 from pyconsul_agent.errors import NoServers
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.health import CheckServiceNode

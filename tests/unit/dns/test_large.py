@@ -10,7 +10,7 @@ from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import pack_outcome
 from pyconsul_agent.interfaces.dns.plan import plan
 from pyconsul_agent.interfaces.dns.reply_cache import prepare_reply
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import IndexedCheckServiceNodes

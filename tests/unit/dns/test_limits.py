@@ -13,7 +13,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.config.options import LOCAL_NETWORKS
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.server import may_recurse
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import run
 from tests.unit.dns.prepared_support import DNSHarness, web

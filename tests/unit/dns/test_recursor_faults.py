@@ -9,7 +9,7 @@ from conformance.dns.replies import packet
 from pyconsul_agent.interfaces.dns import recursor, server
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.recursor_health import FAILURE_THRESHOLD, FAILURE_TTL_S, RecursorHealth
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire import dns
 from tests.support.memory_net import Recorder
 from tests.unit.dns.server_support import HOST, PORT, RECURSING, UPSTREAM, recursive

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from conformance.dns.cases import Catalog, load, make_dns_config, register
 from conformance.dns.replies import packet
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.dns import reply_cache
 from pyconsul_agent.interfaces.dns.config import DNSConfig
 from pyconsul_agent.interfaces.dns.finish import Instances

@@ -12,7 +12,7 @@ from pyconsul_agent.env.base import open_stream
 from pyconsul_agent.errors import DialRefused, NoLeader, RPCError
 from pyconsul_agent.interfaces.dns import server as server_module
 from pyconsul_agent.interfaces.dns.config import DNSConfig
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.health import CheckServiceNode

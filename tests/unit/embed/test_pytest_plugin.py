@@ -554,9 +554,9 @@ def test_pytest_does_not_rewrite_installed_package_modules(tmp_path):
     (info / "RECORD").write_text("pyconsul_agent/__init__.py,,\n")
     (info / "entry_points.txt").write_text("[pytest11]\npyconsul = pyconsul_agent.pytest_plugin\n")
     (tmp_path / "test_it.py").write_text(
-        "import pyconsul_agent.backoff\n"
+        "import pyconsul_agent.primitives.backoff\n"
         "def test_it():\n"
-        "    assert '@pytest_ar' in globals() and '@pytest_ar' not in vars(pyconsul_agent.backoff)\n"
+        "    assert '@pytest_ar' in globals() and '@pytest_ar' not in vars(pyconsul_agent.primitives.backoff)\n"
     )
     done = subprocess.run(
         [sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "test_it.py"],

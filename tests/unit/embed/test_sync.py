@@ -7,7 +7,7 @@ import pytest
 
 import pyconsul_agent
 from pyconsul_agent import ConsulError, sync
-from pyconsul_agent.api.kv import KV
+from pyconsul_agent.api.endpoints.kv import KV
 from pyconsul_agent.api.services import Service
 
 TWINS = [

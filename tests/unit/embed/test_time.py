@@ -11,7 +11,7 @@ import time
 import pytest
 
 from pyconsul_agent import Agent, Cluster, ConsulError
-from pyconsul_agent.env.loop_thread import FastForwardLoop
+from pyconsul_agent.env.embedded.loop_thread import FastForwardLoop
 from tests.support.loops import run_async
 from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import SLOWNESS

@@ -6,7 +6,7 @@ import sys
 
 import pytest
 
-from pyconsul_agent.env.cache_budget import MIB
+from pyconsul_agent.budget.cache_budget import MIB
 from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
 
@@ -16,7 +16,8 @@ PROGRAM = """#!{python} {options}
 import json, subprocess, sys
 from pathlib import Path
 sys.path.extend({search_path!r})  # this interpreter may have its packages only from PYTHONPATH
-from pyconsul_agent.env import allocator, memory
+from pyconsul_agent.env import memory
+from pyconsul_agent.env.daemon import allocator
 
 allocator.read_memory_limit = lambda read: {limit_bytes}
 allocator.choose_allocator()

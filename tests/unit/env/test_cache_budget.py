@@ -2,13 +2,13 @@
 
 import pytest
 
-from pyconsul_agent.env.cache_budget import MIB, CacheBudget
+from pyconsul_agent.budget.cache_budget import MIB, CacheBudget
+from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.env.memory import AgentMemory
-from pyconsul_agent.env.read_cache import ReadCache
 from pyconsul_agent.interfaces.http.server.rendered_lists import RenderedLists
 from pyconsul_agent.interfaces.http.server.shared_json import SharedJSON
 from pyconsul_agent.runtime.rpc.decoded_replies import ReplyDecoder
-from pyconsul_agent.server.encoded_replies import EncodedReplies
+from pyconsul_agent.server.reads.encoded_replies import EncodedReplies
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import HEALTH_CHECKS_IN_STATE, HEALTH_SERVICE_NODES, KVS_LIST
 from pyconsul_agent.structs.slices import run_steps

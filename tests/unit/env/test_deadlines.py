@@ -3,7 +3,7 @@
 import asyncio
 from itertools import pairwise
 
-from pyconsul_agent.env.deadlines import DISTANT_DEADLINE_S, DISTANT_SPACING_TICKS, RESOLUTION_S, Deadlines
+from pyconsul_agent.aio.deadlines import DISTANT_DEADLINE_S, DISTANT_SPACING_TICKS, RESOLUTION_S, Deadlines
 from tests.unit.server.blocking_support import run
 
 

@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from pyconsul_agent.env import heap
+from pyconsul_agent.env.daemon import heap
 from tests.support.processes import ROOT
 
 GIB = 1024**3
@@ -41,7 +41,7 @@ async def test_only_an_idle_agent_with_enough_memory_skips_collections(
 
 THAW_PROGRAM = """
 import asyncio, gc, weakref
-from pyconsul_agent.env import heap
+from pyconsul_agent.env.daemon import heap
 
 class Cycle:
     pass

@@ -6,9 +6,9 @@ import functools
 
 import pytest
 
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.loops import loop_factory
-from pyconsul_agent.env.timeouts import timeout
 from tests.support.memory_net import run
 
 JOB_NAME = contextvars.ContextVar("who", default="nobody")

@@ -2,7 +2,7 @@
 
 import asyncio
 
-from pyconsul_agent.env.large_reads import COMPUTING_MAX, LargeReads, Reader, reserve, run_in_turn
+from pyconsul_agent.budget.large_reads import COMPUTING_MAX, LargeReads, Reader, reserve, run_in_turn
 from tests.support.loops import run_sim
 
 

@@ -11,9 +11,9 @@ import time
 
 import pytest
 
-from pyconsul_agent.env import console, log_buffer
-from pyconsul_agent.env.console import Console
-from pyconsul_agent.env.log_buffer import LogBuffer
+from pyconsul_agent.env.daemon import console, log_buffer
+from pyconsul_agent.env.daemon.console import Console
+from pyconsul_agent.env.daemon.log_buffer import LogBuffer
 from pyconsul_agent.telemetry.logging import gap_line
 from tests.support.waiting import PATIENCE_S, wait_for
 

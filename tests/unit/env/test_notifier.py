@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env.notifier import Notifier
+from pyconsul_agent.aio.notifier import Notifier
 from tests.support.memory_net import run
 
 

@@ -3,7 +3,7 @@
 import asyncio
 from itertools import pairwise
 
-from pyconsul_agent.env.pacing import TURNS_PER_ITERATION, Pacer
+from pyconsul_agent.aio.pacing import TURNS_PER_ITERATION, Pacer
 
 
 async def test_burst_is_released_in_order_across_iterations():

@@ -1,6 +1,6 @@
 """Places of a port, shared among addresses."""
 
-from pyconsul_agent.env.peer_quotas import HEAVY_PEER_SLOTS_MIN, PeerQuotas
+from pyconsul_agent.budget.peer_quotas import HEAVY_PEER_SLOTS_MIN, PeerQuotas
 
 
 def count_acquired(shares, address):

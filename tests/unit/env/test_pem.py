@@ -6,7 +6,7 @@ import ssl
 import pytest
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
-from pyconsul_agent.env.pem import load_key_pair, read_ca_certificates, read_key_pair
+from pyconsul_agent.tls.pem import load_key_pair, read_ca_certificates, read_key_pair
 from tests.support.certificates import Authority, ed25519_key, p256_key, private, rsa_key
 
 CA = Authority(make_key=p256_key)

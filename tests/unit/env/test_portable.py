@@ -14,8 +14,8 @@ from unittest.mock import Mock
 import pytest
 
 from pyconsul_agent.env import descriptors, durable, real_udp_server
+from pyconsul_agent.env.embedded.loopback import pick_free_address
 from pyconsul_agent.env.interfaces import network_of
-from pyconsul_agent.env.loopback import pick_free_address
 
 ROOT = Path(__file__).resolve().parents[3]
 PROGRAM = """

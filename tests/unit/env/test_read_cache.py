@@ -2,8 +2,8 @@
 
 import asyncio
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, ReadCache
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.read_cache import ENTRY_OVERHEAD_BYTES, IDLE_S, ReadCache
 from pyconsul_agent.sim.world import World
 
 

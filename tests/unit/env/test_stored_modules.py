@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from pyconsul_agent.env import stored_modules
-from pyconsul_agent.env.stored_modules import store_module
+from pyconsul_agent.env.daemon import stored_modules
+from pyconsul_agent.env.daemon.stored_modules import store_module
 
 NAME = "stored_example"
 

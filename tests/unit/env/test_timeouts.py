@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import timeout, timeout_at
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import timeout, timeout_at
 from tests.support.loops import run_sim
 
 

@@ -15,9 +15,9 @@ from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls import CheckTLS, TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_client import client_context, system_trust_context
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.tls.client import client_context, system_trust_context
+from pyconsul_agent.tls.contexts import CheckTLS, TLSMaterial, TLSSettings
 from pyconsul_agent.watch.handler import HTTP
 from tests.support.certificates import Authority, p256_key
 from tests.support.checks import make_client, outcome

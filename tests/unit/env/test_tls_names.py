@@ -10,10 +10,10 @@ from cryptography import x509
 
 from pyconsul_agent.api.connection import from_environment
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.pem import certificates, load_key_pair
 from pyconsul_agent.env.real import RealFiles
-from pyconsul_agent.env.tls import IssuedCertificate, TLSMaterial, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_client import client_context, system_trust_context
+from pyconsul_agent.tls.client import client_context, system_trust_context
+from pyconsul_agent.tls.contexts import IssuedCertificate, TLSMaterial, TLSSettings, load_contexts
+from pyconsul_agent.tls.pem import certificates, load_key_pair
 from tests.support.certificates import SERVER, Authority, p256_key
 from tests.unit.env.tls_support import certificate, connect, private
 

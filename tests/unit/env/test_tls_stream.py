@@ -8,9 +8,9 @@ from unittest.mock import Mock, patch
 import pytest
 
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.pem import load_key_pair
 from pyconsul_agent.env.real import real_env
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
+from pyconsul_agent.tls.pem import load_key_pair
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from tests.support.certificates import Authority
 from tests.support.loops import run_async
 from tests.support.memory_net import MemoryNet, run

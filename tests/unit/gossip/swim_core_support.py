@@ -2,7 +2,7 @@
 
 import random
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.swim.config import LAN
 from pyconsul_agent.swim.core import Swim
 from pyconsul_agent.swim.effects import (

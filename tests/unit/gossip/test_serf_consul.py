@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.capabilities import parse_version
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.serf.consul import (
     AgentTags,
     LanRules,

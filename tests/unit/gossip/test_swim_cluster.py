@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.swim.config import LAN, WAN
 from pyconsul_agent.swim.effects import (
     BroadcastFinished,

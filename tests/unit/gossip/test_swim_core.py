@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.swim import streams
 from pyconsul_agent.swim.awareness import Awareness
 from pyconsul_agent.swim.config import HANDOFF_QUEUE_MAX, LAN, PENDING_ACKS_MAX

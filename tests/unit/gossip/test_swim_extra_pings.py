@@ -4,7 +4,7 @@ import pytest
 
 from pyconsul_agent.app.settings import swim_config
 from pyconsul_agent.config.options import GOSSIP_WAN, Gossip
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.member import MemberEventKind
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import OpenStream, PingComplete

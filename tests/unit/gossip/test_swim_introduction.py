@@ -4,7 +4,7 @@ from collections import Counter
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.member import MemberStatus
 from pyconsul_agent.swim.config import LAN, LOCAL, WAN
 from pyconsul_agent.swim.effects import SendPacket

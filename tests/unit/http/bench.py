@@ -4,8 +4,8 @@ import asyncio
 from contextlib import asynccontextmanager
 
 from pyconsul_agent.acl.access import ANYONE
+from pyconsul_agent.aio.defect_record import DefectRecord
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.defect_record import DefectRecord
 from pyconsul_agent.interfaces.http.server.message import Response, text_response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Rules
 from pyconsul_agent.interfaces.http.server.routes import Route, RouteTable

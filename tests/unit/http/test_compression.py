@@ -6,9 +6,9 @@ import random
 
 import pytest
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
-from pyconsul_agent.env.short_lived_cache import TTL_S, ShortLivedCache
+from pyconsul_agent.aio.pacing import ROWS_PER_WAKE, WAKES_PER_ITERATION, WakeQueue
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.short_lived_cache import TTL_S, ShortLivedCache
 from pyconsul_agent.interfaces.http.server.compression import ON_LOOP_BYTES_MAX, Compressor, GzipPieces
 from tests.support.loops import run_sim
 

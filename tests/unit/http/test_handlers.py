@@ -11,9 +11,9 @@ import pytest
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import UNRESTRICTED
-from pyconsul_agent.agent.cache import Cache
+from pyconsul_agent.agent.cache.reads import Cache
 from pyconsul_agent.agent.events import Event, Events
-from pyconsul_agent.agent.local import LocalState, NodeInfo
+from pyconsul_agent.agent.services.local import LocalState, NodeInfo
 from pyconsul_agent.env.real import RealClock
 from pyconsul_agent.errors import NoPathToDatacenter, RPCError
 from pyconsul_agent.interfaces.http.agent_services import AgentServices

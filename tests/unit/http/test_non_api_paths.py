@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
 from pyconsul_agent.interfaces.http import ui_bundle
 from pyconsul_agent.interfaces.http.non_api_paths import NonAPIPaths
 from pyconsul_agent.interfaces.http.profiles import PROFILER_BUSY_ERROR, Profiles

@@ -4,11 +4,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server import rendering
 from pyconsul_agent.interfaces.http.server.message import Response
 from pyconsul_agent.interfaces.http.server.rendering import render_response
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import replace
 
 
 @pytest.fixture(autouse=True)

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pyconsul_agent.acl.access import ANYONE
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server import request_cache
 from pyconsul_agent.interfaces.http.server.body import BodyStream
 from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body

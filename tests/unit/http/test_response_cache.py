@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.acl.access import ANYONE
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server import request_cache
 from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import Response, text_response

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server.shared_json import ROWS_MAX, SharedJSON
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import count_rows

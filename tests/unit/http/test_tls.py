@@ -7,9 +7,9 @@ import ssl
 import pytest
 
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.interfaces.http.server import transport
+from pyconsul_agent.tls.contexts import AgentTLS, TLSSettings, load_contexts
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from tests.support.certificates import Authority
 from tests.support.memory_files import MemoryFiles
 from tests.unit.http.bench import SERVER, serve

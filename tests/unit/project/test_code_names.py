@@ -54,6 +54,6 @@ def test_names_and_paths_exist(page):
     assert sorted(name for name in names if not resolves(name)) == []
 
 
-@pytest.mark.parametrize("name", ["@serves", "server/no_file.py", "server/nowhere/", "NO_LIMIT_MAX", "rate.Record2"])
+@pytest.mark.parametrize("name", ["@serves", "server/no_file.py", "server/nowhere/", "NO_LIMIT_MAX", "errors.Record2"])
 def test_stale_name_is_detected(name):
     assert not resolves(name)

@@ -42,7 +42,7 @@ def test_log_line_must_match_classic_format():
 def test_banner_pattern_matches_classic_banner():
     from pyconsul_agent.config.banner import banner as screen
     from pyconsul_agent.config.options import Options
-    from pyconsul_agent.record import replace
+    from pyconsul_agent.primitives.record import replace
 
     options = Options(node_name="n1", datacenter="dc1", server=True, bootstrap=True, log_format="classic")
     resolved = replace(options.resolved, client=("127.0.0.1",), advertise="127.0.0.1")

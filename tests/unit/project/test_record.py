@@ -4,7 +4,7 @@ import traceback
 
 import pytest
 
-from pyconsul_agent.record import MutableRecord, Record, field, fields, is_record, replace
+from pyconsul_agent.primitives.record import MutableRecord, Record, field, fields, is_record, replace
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.wire.go.compiled import compile_function
 

@@ -14,7 +14,7 @@ from pyconsul_agent.cli.commands.config_explain import descriptions, find_descri
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.build import VALUES_WITHOUT_EFFECT
 from pyconsul_agent.config.keys import all_keys
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 from scripts.lib.reference import python_names
 
 ROOT = Path(__file__).resolve().parents[3]

@@ -4,8 +4,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.query.template import BadTemplate, check, render
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.prepared_query import (
     PreparedQuery,
     QueryDatacenterOptions,

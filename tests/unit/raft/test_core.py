@@ -6,6 +6,7 @@ import time
 import pytest
 
 from pyconsul_agent.errors import EnqueueTimeout, LeadershipLost, LeadershipTransferInProgress, NotLeader, RaftError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft import replication
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
@@ -21,7 +22,6 @@ from pyconsul_agent.raft.types import (
     Role,
     VoteRejection,
 )
-from pyconsul_agent.record import replace
 from pyconsul_agent.sim.raft.invariants import Disk, HashStateMachine
 from pyconsul_agent.structs.raft import (
     AppendEntriesRequest,

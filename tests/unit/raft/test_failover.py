@@ -6,9 +6,9 @@ import random
 import pytest
 
 from pyconsul_agent.errors import DialError, DialRefused
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.types import Request
-from pyconsul_agent.record import replace
 from pyconsul_agent.structs.raft import RequestVoteRequest
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import simulate

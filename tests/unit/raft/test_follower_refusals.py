@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Suffrage
 from tests.unit.raft.core_support import SERVERS, RaftHarness, append, snapshot, vote
 

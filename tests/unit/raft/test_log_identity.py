@@ -2,8 +2,8 @@
 
 import pytest
 
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import FOREIGN_LOG_ERROR
-from pyconsul_agent.record import replace
 from tests.unit.raft.core_support import RaftHarness, append, snapshot
 
 LOG_ID = b"ours"

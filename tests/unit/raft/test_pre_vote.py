@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 
 from pyconsul_agent.errors import DialRefused
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import UNEXPECTED_COMMAND, Request, Role, VoteRejection
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.peers import presence_check
 from pyconsul_agent.serf.consul import ServerTags, server_tags
-from pyconsul_agent.server.directory import ServerDirectory
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.structs.member import Member, MemberEventKind
 from pyconsul_agent.structs.raft import (
     RequestPreVoteRequest,

@@ -2,8 +2,8 @@
 
 import pytest
 
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft import messages, snapshotting
-from pyconsul_agent.record import replace
 from pyconsul_agent.sim.raft.harness import FaultRates, Simulation
 from pyconsul_agent.sim.raft.invariants import InvariantViolation
 

@@ -1,6 +1,6 @@
 """What test_gossip.py shares with other tests."""
 
-from pyconsul_agent.env.defect_record import DefectRecord
+from pyconsul_agent.aio.defect_record import DefectRecord
 
 
 class Recorder:

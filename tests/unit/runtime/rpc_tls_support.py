@@ -1,13 +1,13 @@
 """What test_rpc_tls.py shares with other tests."""
 
 from conformance.vectors.check_rpc_connections import World
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
-from pyconsul_agent.server.anonymous import AnonymousService
+from pyconsul_agent.server.calls.anonymous import AnonymousService
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
+from pyconsul_agent.tls.contexts import AgentTLS, TLSSettings, load_contexts
 from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 

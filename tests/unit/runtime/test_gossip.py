@@ -6,7 +6,7 @@ import random
 import pytest
 
 from pyconsul_agent.errors import DecodeError, NetError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.cipher import AESCipher, GossipEncryption
 from pyconsul_agent.runtime.gossip.driver import GossipDriver

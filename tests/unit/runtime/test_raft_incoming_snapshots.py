@@ -6,7 +6,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from pyconsul_agent.errors import StorageError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.incoming import IncomingConnections
 from pyconsul_agent.structs.raft import InstallSnapshotResponse
 from pyconsul_agent.wire.raft import encode_reply, encode_request

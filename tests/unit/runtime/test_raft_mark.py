@@ -8,8 +8,8 @@ import sqlite3
 import pytest
 
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.log_mark import SIZE, HighWater, HighWaterFile
 from pyconsul_agent.runtime.raft.storage import HIGH_WATER_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.base import GoTime

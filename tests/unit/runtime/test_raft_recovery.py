@@ -8,12 +8,12 @@ import pytest
 from pyconsul_agent.env.real import RealFiles, real_env
 from pyconsul_agent.errors import ConfigError, RaftError
 from pyconsul_agent.fsm.machine import StateMachine
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery as raft_recovery
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage, RaftDisk
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
-from pyconsul_agent.server.recovery import recover_if_requested
+from pyconsul_agent.server.membership.recovery import recover_if_requested
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.disk import SimFiles
 from pyconsul_agent.state import kv

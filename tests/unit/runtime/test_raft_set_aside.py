@@ -10,8 +10,8 @@ import pytest
 
 from pyconsul_agent.errors import RaftError, StorageDamaged, StorageError
 from pyconsul_agent.ops.cluster.recovery import recoverable_data
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState, InitialState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import recovery, set_aside
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage

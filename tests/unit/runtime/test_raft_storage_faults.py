@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.errors import StorageDamaged, StorageError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft import log_space, recovery, set_aside, snapshot_files
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, Server, SnapshotMeta

@@ -10,8 +10,6 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc import snapshots
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
@@ -20,6 +18,8 @@ from pyconsul_agent.runtime.rpc.requests import RPCLimits
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.structs.requests import SnapshotRequest, SnapshotResponse
 from pyconsul_agent.structs.snapshot import SAVE, empty_archive
+from pyconsul_agent.tls.contexts import AgentTLS
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.support.memory_net import run

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env.tasks import TaskOwner
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.errors import DialError
 from pyconsul_agent.runtime.rpc.shared_dials import SharedDials
 from pyconsul_agent.sim.world import World

@@ -14,8 +14,8 @@ from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.server import RPCServer
-from pyconsul_agent.server.directory import ServerDirectory
-from pyconsul_agent.server.streaming import Streaming
+from pyconsul_agent.server.grpc.streaming import Streaming
+from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.catalog import NodeService, Weights

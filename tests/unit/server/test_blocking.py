@@ -7,16 +7,16 @@ import weakref
 import pytest
 
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.server.blocking import (
+from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
+from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
+from pyconsul_agent.server.reads.blocking import (
     POST_RESTORE_WINDOW_S,
     BlockingQueries,
     IndexThreshold,
     QueryTimeLimits,
     wait_s,
 )
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
-from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
-from pyconsul_agent.server.leader.tombstones import TombstoneReaper, TombstoneTimer
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state import kv, registration
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.rights import PermissionBasis

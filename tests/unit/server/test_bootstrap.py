@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.server.bootstrap import Bootstrapper
+from pyconsul_agent.server.membership.bootstrap import Bootstrapper
 from pyconsul_agent.structs.member import Member, MemberStatus
 from tests.support.memory_net import Recorder, run
 

@@ -4,11 +4,11 @@ from datetime import UTC, datetime
 
 import pytest
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.server.ca.certificates import check_intermediate, is_issued_under
 from pyconsul_agent.server.ca.key_pair import check_key_pair
 from pyconsul_agent.structs.connect_ca import CARoot
+from pyconsul_agent.tls import issuing
 
 NOW = 1_800_000_000
 DAY_S = 86_400

@@ -8,10 +8,10 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import NotLeader, RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.config_entry import ServiceConfigEntry
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest

@@ -6,14 +6,14 @@ import random
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait, NotProven
-from pyconsul_agent.server.dispatch import Dispatcher
+from pyconsul_agent.primitives.record import replace
+from pyconsul_agent.server.calls.dispatch import Dispatcher
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.operator import AutopilotOperator
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.protocols import unguarded_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.state import kv
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.kv import DirEntry

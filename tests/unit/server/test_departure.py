@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost, NoSuccessor, NotLeader, RaftError
-from pyconsul_agent.server.departure import REMOVAL_GRACE_S, GracefulLeave
-from pyconsul_agent.server.write_gate import WriteGate
+from pyconsul_agent.server.calls.write_gate import WriteGate
+from pyconsul_agent.server.membership.departure import REMOVAL_GRACE_S, GracefulLeave
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder

@@ -6,13 +6,13 @@ import random
 import pytest
 
 from pyconsul_agent.errors import LeadershipLost, NoLeader, NoPathToDatacenter, NotLeader, RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
-from pyconsul_agent.server.dispatch import Dispatcher
-from pyconsul_agent.server.forward import Forwarder, LeaderNotTracked
+from pyconsul_agent.server.calls.dispatch import Dispatcher
+from pyconsul_agent.server.calls.forward import Forwarder, LeaderNotTracked
+from pyconsul_agent.server.calls.write_gate import WriteGate
 from pyconsul_agent.server.protocols import Endpoint, unguarded_handler
-from pyconsul_agent.server.write_gate import WriteGate
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import (
     KVS_APPLY,

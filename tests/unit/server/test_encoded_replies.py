@@ -2,9 +2,9 @@
 
 import pytest
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.pacing import run_paced
-from pyconsul_agent.server.encoded_replies import EncodedReplies
+from pyconsul_agent.aio.pacing import run_paced
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.server.reads.encoded_replies import EncodedReplies
 from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_LIST

@@ -14,8 +14,6 @@ import msgpack
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries
 from pyconsul_agent.server.endpoints.connect import ConnectCA, DiscoveryChains
@@ -33,6 +31,8 @@ from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.server.leader.server_health import LeaderPosition, Moment, evaluate_servers
 from pyconsul_agent.server.leader.session_ttl import SessionTimers
 from pyconsul_agent.server.protocols import unguarded_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.base import GoTime

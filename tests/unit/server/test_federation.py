@@ -7,12 +7,12 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.serf.consul import ServerInfo
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.leader import federation
 from pyconsul_agent.server.leader.federation import Federation
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state import registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime

@@ -12,10 +12,10 @@ import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.acl.rules import Rule, Rules
-from pyconsul_agent.env.defect_record import DefectRecord
+from pyconsul_agent.aio.defect_record import DefectRecord
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.config import HistoryConfig
 from pyconsul_agent.server.history import blocks
 from pyconsul_agent.server.history import journal as module

@@ -6,8 +6,7 @@ import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import CannotBeSpared, DialError, LeadershipTransferInProgress
-from pyconsul_agent.record import replace
-from pyconsul_agent.server.directory import ServerDirectory, servers_by_id
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.session import Sessions
 from pyconsul_agent.server.endpoints.txn import Txn
@@ -15,6 +14,7 @@ from pyconsul_agent.server.leader import reconcile as leader_reconcile
 from pyconsul_agent.server.leader.loop import LeaderLoop
 from pyconsul_agent.server.leader.returning import ReturningAgents
 from pyconsul_agent.server.leader.session_ttl import SessionExpiry, SessionTimers
+from pyconsul_agent.server.membership.directory import ServerDirectory, servers_by_id
 from pyconsul_agent.state import registration
 from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state.store import Store

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
 from pyconsul_agent.state.store import Store

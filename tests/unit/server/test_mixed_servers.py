@@ -9,7 +9,7 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.capabilities import VersionGate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.divergence import DivergenceWatch, divergence
 from pyconsul_agent.server.endpoints.catalog import Catalog
 from pyconsul_agent.server.endpoints.config_entry import ConfigEntries

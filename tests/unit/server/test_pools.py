@@ -4,8 +4,8 @@ import asyncio
 
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.serf.consul import ServerTags, server_tags
-from pyconsul_agent.server.directory import ServerDirectory
-from pyconsul_agent.server.pools import FLOOD_INTERVAL_S, FLOOD_JOINS_MAX, PoolWatcher
+from pyconsul_agent.server.membership.directory import ServerDirectory
+from pyconsul_agent.server.membership.pools import FLOOD_INTERVAL_S, FLOOD_JOINS_MAX, PoolWatcher
 from pyconsul_agent.structs.member import Member, MemberEventKind, MemberStatus
 from tests.support.loops import run_sim
 from tests.support.raft_cluster import Recorder

@@ -9,8 +9,6 @@ from pyconsul_agent.acl.resolved import UNRESTRICTED, UnrestrictedResolver
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.query.near import distance_s, nearest_datacenters, sort_near
-from pyconsul_agent.server.blocking import BlockingQueries
-from pyconsul_agent.server.consistency import Consistency, LeaderWait
 from pyconsul_agent.server.endpoints.prepared_query import (
     PreparedQueries,
     check_query,
@@ -18,6 +16,8 @@ from pyconsul_agent.server.endpoints.prepared_query import (
     passes_filters,
 )
 from pyconsul_agent.server.endpoints.shared import DistanceSorter
+from pyconsul_agent.server.reads.blocking import BlockingQueries
+from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait
 from pyconsul_agent.state import prepared_query, registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -4,9 +4,9 @@ import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, authorizer
 from pyconsul_agent.acl.rules import parse_rules
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.server.acl.view import VisibleRows
-from pyconsul_agent.server.query_cache import QueryCache
+from pyconsul_agent.server.reads.query_cache import QueryCache
 from pyconsul_agent.state import kv, tombstone
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

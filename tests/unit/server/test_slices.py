@@ -12,13 +12,13 @@ from pyconsul_agent.acl.filters import filter_reply
 from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.acl.rules import READ, parse_rules
-from pyconsul_agent.env.pacing import WAKES_PER_ITERATION, WakeQueue
+from pyconsul_agent.aio.pacing import WAKES_PER_ITERATION, WakeQueue
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.server.acl.guard import _filter_in_slices
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.kvs import KeyValues
 from pyconsul_agent.server.endpoints.txn import Txn
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import kv, node_index
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import SCAN_SLICE_ROWS, TUPLE_ROWS_MAX, Table

@@ -17,8 +17,8 @@ from pyconsul_agent.acl.rules import Rules
 from pyconsul_agent.errors import NoPathToDatacenter
 from pyconsul_agent.runtime.rpc import grpc_server, http2
 from pyconsul_agent.runtime.rpc.server import RPCServer
-from pyconsul_agent.server import feeds as feed_module
-from pyconsul_agent.server.feeds import EVENTS_MAX, IDLE_S, Feeds, Interrupted
+from pyconsul_agent.server.grpc import feeds as feed_module
+from pyconsul_agent.server.grpc.feeds import EVENTS_MAX, IDLE_S, Feeds, Interrupted
 from pyconsul_agent.state import health, registration
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

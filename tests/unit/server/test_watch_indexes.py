@@ -9,18 +9,18 @@ from pyconsul_agent.acl.authorizer import MANAGE_ALL
 from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.settings import ACLSettings
-from pyconsul_agent.agent.health_view import HealthView
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.agent.cache.health_view import HealthView
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.fsm.apply import Defect
 from pyconsul_agent.fsm.machine import StateMachine
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server import methods
 from pyconsul_agent.server.acl.enabled import build_access_control
 from pyconsul_agent.server.acl.view import View, on_frozen_view
-from pyconsul_agent.server.feeds import Feed, Reader
-from pyconsul_agent.server.query_cache import QueryCache
+from pyconsul_agent.server.grpc.feeds import Feed, Reader
+from pyconsul_agent.server.reads.query_cache import QueryCache
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

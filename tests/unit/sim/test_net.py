@@ -6,11 +6,11 @@ import ssl
 import pytest
 
 from pyconsul_agent.env.base import open_stream, serve_streams
-from pyconsul_agent.env.tls_client import client_context
 from pyconsul_agent.errors import DialError, DialRefused, NetError, NetTimeout
 from pyconsul_agent.sim.listener import BACKLOG_MAX
 from pyconsul_agent.sim.net import LinkOptions
 from pyconsul_agent.sim.stream import WINDOW_BYTES
+from pyconsul_agent.tls.client import client_context
 from tests.support.loops import run_sim
 
 A, B, C = "10.0.0.1", "10.0.0.2", "10.0.0.3"

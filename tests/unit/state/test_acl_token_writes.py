@@ -3,7 +3,7 @@
 import pytest
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import acl
 from pyconsul_agent.state.acl import TokenRules
 from pyconsul_agent.state.store import Store

@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL
-from pyconsul_agent.record import replace
-from pyconsul_agent.server import feeds
-from pyconsul_agent.server.feeds import Feed, Reader
+from pyconsul_agent.primitives.record import replace
+from pyconsul_agent.server.grpc import feeds
+from pyconsul_agent.server.grpc.feeds import Feed, Reader
 from pyconsul_agent.server.service_gauges import ServiceGauges
 from pyconsul_agent.state import catalog, health, registration
 from pyconsul_agent.state.changed_nodes import CHANGES_MAX, ChangedNodes

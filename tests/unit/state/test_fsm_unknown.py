@@ -4,8 +4,8 @@ import pytest
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.serf.consul import ServerInfo
+from pyconsul_agent.server.calls.unsupported_requests import decode_call
 from pyconsul_agent.server.divergence import divergence_risks
-from pyconsul_agent.server.unsupported_requests import decode_call
 from pyconsul_agent.state import dropped_data, intention
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs import methods

@@ -8,7 +8,7 @@ import pytest
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.interfaces.http.config import decode_entry
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import (
     acl,
     catalog,

@@ -214,7 +214,7 @@ def test_event_has_modern_and_classic_message(event, fields, classic, modern):
 def test_documented_events_match_event_table():
     import re
 
-    from pyconsul_agent.env import log
+    from pyconsul_agent.aio import log
 
     documented = re.findall(r"\b([a-z]+(?:_[a-z]+)*)(?:\([^)]*\))?", log.__doc__.split("Names::")[1])
     assert sorted(set(documented)) == events.event_names()

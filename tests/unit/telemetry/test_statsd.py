@@ -8,7 +8,7 @@ from pyconsul_agent.app.metrics import Metrics, create_sinks
 from pyconsul_agent.config.options import Telemetry
 from pyconsul_agent.env.base import NoHost, serve_streams
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.telemetry.meters import LOOKUPS_MAX, HTTPMeter, RPCMeter, count_event

@@ -7,7 +7,7 @@ import struct
 import pytest
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.bolt import BoltFile, fnv1a_64

@@ -9,7 +9,7 @@ import msgpack as library
 import pytest
 
 from pyconsul_agent.errors import DecodeError
-from pyconsul_agent.record import fields, is_record
+from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs import methods, requests
 from pyconsul_agent.structs.base import Duration, Float32, GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, ServiceConnect, ServiceDefinition

@@ -5,7 +5,7 @@ import itertools
 
 import pytest
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.config_jwt import JWTProviderConfigEntry
 from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.wire import xds

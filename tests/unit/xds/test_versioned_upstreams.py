@@ -2,7 +2,7 @@
 
 import pytest
 
-from pyconsul_agent.server.unsupported_requests import decode_call
+from pyconsul_agent.server.calls.unsupported_requests import decode_call
 from pyconsul_agent.state.service_config import resolve
 from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, NodeService, Upstream

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from pyconsul_agent.api.agent import LocalAgent
+from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import command, read_nonempty_input
 from pyconsul_agent.cli.failures import Failure

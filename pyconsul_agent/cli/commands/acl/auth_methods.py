@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.endpoints.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, json_text, metadata, pick_fields
 from pyconsul_agent.cli.commands.acl.shared import (

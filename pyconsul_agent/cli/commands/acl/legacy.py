@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.endpoints.acl import ACL
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Context
 from pyconsul_agent.cli.commands.acl.shared import TOKEN, command, read_nonempty_input
 from pyconsul_agent.cli.failures import Failure, fail_on_error

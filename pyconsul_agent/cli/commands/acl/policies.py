@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Sequence
 
-from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.endpoints.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.legacy import TOKEN_SECRET_FLAG, rules_of_token, translate_legacy_rules
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields

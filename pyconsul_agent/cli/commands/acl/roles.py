@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from pyconsul_agent.api.acl import ACL
+from pyconsul_agent.api.endpoints.acl import ACL
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl import grants
 from pyconsul_agent.cli.commands.acl.output import Layout, format_labeled, metadata, pick_fields

@@ -11,7 +11,7 @@ from pyconsul_agent.interfaces.http.params import meta_headers, read_fields, req
 from pyconsul_agent.interfaces.http.reads import read
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs import acl_methods as methods
 from pyconsul_agent.structs.acl import ACL
 from pyconsul_agent.structs.acl_requests import ACLRequest, ACLSpecificRequest, IndexedACLs

@@ -7,8 +7,8 @@ import struct
 import zlib
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.short_lived_cache import ShortLivedCache
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.short_lived_cache import ShortLivedCache
 
 GZIP_BYTES_MIN = 1400
 """The minimum body size to compress. A shorter body already fits in one packet."""

@@ -1,6 +1,6 @@
 """The protocol of one HTTP connection: reads its requests and responds to them in order, one at a time.
 
-Requests go into a queue, which one job (`env.inline`) drains through the pipeline. The job starts in the callback that
+Requests go into a queue, which one job (`aio.inline`) drains through the pipeline. The job starts in the callback that
 read the request, and has no task unless a handler needs one. If the connection is otherwise idle, a request is first
 offered to the response cache (`request_cache`) and to the `shortcuts`.
 
@@ -8,7 +8,7 @@ offered to the response cache (`request_cache`) and to the `shortcuts`.
   (`Timeouts`). One timer serves all connections, and deadlines are updated lazily.
 * A handler is cancelled when its connection is lost. Nothing more is read after a rejected request.
 * A client that has closed its sending side cannot be distinguished from one that has disconnected. Its requests are
-  run, but none may block, and a write that was held is dropped (`env.senders`).
+  run, but none may block, and a write that was held is dropped (`aio.senders`).
 * Ten thousand connections may be waiting for a response at once, so a waiting connection holds as little as possible.
 """
 
@@ -19,15 +19,15 @@ import contextlib
 from collections.abc import AsyncIterator, Callable, Hashable
 from typing import Any, Protocol, cast
 
-from pyconsul_agent.env import inline
+from pyconsul_agent.aio import inline
+from pyconsul_agent.aio.deadlines import Deadlines
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.senders import Sender
+from pyconsul_agent.aio.timeouts import sleep, timeout
+from pyconsul_agent.budget.large_reads import Reader
 from pyconsul_agent.env.base import KeptSockets, peer_address
-from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.large_reads import Reader
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.senders import Sender
 from pyconsul_agent.env.socket_state import has_peer_closed, has_unread_input
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, RPCError, WriteAbandoned
 from pyconsul_agent.interfaces.http.server.body import BODY_ERROR_PREFIX, BodyStream, truncated_body_error
 from pyconsul_agent.interfaces.http.server.compression import Compressor

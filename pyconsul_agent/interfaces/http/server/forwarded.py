@@ -21,8 +21,7 @@ from pyconsul_agent.agent.read_shortcuts import (
     ReceivedReply,
     decode_outcome,
 )
-from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.env.read_cache import ReadCache
+from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.errors import ConsulError, ReadsOverloaded, RPCError
 from pyconsul_agent.interfaces.http.server.head import CACHED_STATUSES, CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.large_responses import LARGE_BODY_BYTES
@@ -31,7 +30,8 @@ from pyconsul_agent.interfaces.http.server.pipeline import CACHED_PARAMETERS, Pi
 from pyconsul_agent.interfaces.http.server.rendering import render_response, should_gzip
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, count_rows
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.read_shortcuts import CachedReply, split_at_token

@@ -11,11 +11,11 @@ from pyconsul_agent.acl.large_requests import may_send_json
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.env.senders import end_short_wait
+from pyconsul_agent.aio.senders import end_short_wait
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, request_secret
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 
 
 class ACLGate:

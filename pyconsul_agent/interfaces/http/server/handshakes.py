@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, cast
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Clock, peer_address
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.env.net_errors import tls_reason
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.tls import AgentTLS
-from pyconsul_agent.env.tls_stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
+from pyconsul_agent.tls.contexts import AgentTLS
+from pyconsul_agent.tls.stream import UNRECOGNIZED_NAME, NotTLS, TLSLayer
 
 PLAIN_HTTP_RESPONSE = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n"
 HANDSHAKES_MAX = 4096

@@ -14,7 +14,6 @@ from collections.abc import Callable
 from functools import partial
 
 from pyconsul_agent.agent.read_shortcuts import ReadFastPath
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
 from pyconsul_agent.interfaces.http.server.forwarded import (
@@ -31,7 +30,8 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import render_response
 from pyconsul_agent.interfaces.http.server.request_cache import HEADER_BLOCKS_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import KVS_GET
 from pyconsul_agent.structs.requests import IndexedDirEntries

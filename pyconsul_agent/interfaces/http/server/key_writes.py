@@ -15,7 +15,6 @@ from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.write_shortcuts import WriteFastPath
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, DoneCallback, Outcome
 from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
@@ -24,7 +23,8 @@ from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import render_response
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import netrpc
 from pyconsul_agent.wire.write_shortcuts import FALSE, TRUE, WriteTemplate, encode_write, template_of

@@ -1,15 +1,15 @@
-"""Reserves the memory that sending a large response takes (`env.large_reads`)."""
+"""Reserves the memory that sending a large response takes (`budget.large_reads`)."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from functools import partial
 
-from pyconsul_agent.env.large_reads import current_reader, reserve
+from pyconsul_agent.budget.large_reads import current_reader, reserve
 from pyconsul_agent.errors import ReadsOverloaded
 from pyconsul_agent.interfaces.http.server.message import Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Handler
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 
 LARGE_BODY_BYTES = 768 * 1024
 """A shorter body needs no reservation. The JSON of one key is shorter, with the default limit on values."""

@@ -9,8 +9,8 @@ from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.read_cache import ReadCache
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
 from pyconsul_agent.wire.encoded_list import EncodedList, Rows
 from pyconsul_agent.wire.go import gojson

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Hashable
 from http import HTTPStatus
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.interfaces.http.server.compression import (
     GZIP_BYTES_MIN,
     Compressor,
@@ -15,6 +14,7 @@ from pyconsul_agent.interfaces.http.server.compression import (
     compress_body,
 )
 from pyconsul_agent.interfaces.http.server.message import JSON, Response
+from pyconsul_agent.primitives.bounded import BoundedCache
 
 TOO_MANY_REQUESTS_RESPONSE = (
     b"HTTP/1.1 429 Too Many Requests\r\nContent-Type: text/plain\r\nContent-Length: 81\r\nConnection: close\r\n\r\n"

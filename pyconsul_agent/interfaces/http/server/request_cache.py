@@ -24,10 +24,10 @@ from __future__ import annotations
 import re
 from collections.abc import Mapping
 
-from pyconsul_agent.bounded import BoundedCache
-from pyconsul_agent.env.cache_budget import CacheBudget
+from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.interfaces.http.server.head import CachedResponse, Head
 from pyconsul_agent.interfaces.http.server.message import has_password
+from pyconsul_agent.primitives.bounded import BoundedCache
 
 ENTRIES_MAX = 512
 """The limit on whole requests."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target, redact
 
 FinishCallback = Callable[[int], None]

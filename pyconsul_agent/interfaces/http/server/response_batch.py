@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import asyncio
 
-from pyconsul_agent.env.defects import log_failure
-from pyconsul_agent.env.inline import PendingResult
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.defects import log_failure
+from pyconsul_agent.aio.inline import PendingResult
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.interfaces.http.server.forwarded import DoneCallback
 
 RESPONSES_MAX = 12

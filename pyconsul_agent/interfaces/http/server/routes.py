@@ -12,7 +12,7 @@ from typing import Protocol
 
 from pyconsul_agent.acl.access import Access
 from pyconsul_agent.interfaces.http.server.message import Request, Response
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 Handler = Callable[[Request], Awaitable[Response]]
 
@@ -48,7 +48,7 @@ class Route(Record):
     during_lookup: Callable[[Request], AbstractContextManager[None]] | None = None
     """Returns a context for the time in which a request waits for its token."""
     outlives_sender: bool = False
-    """Whether a write is applied even if its sender has hung up, because it can undo no newer one (`env.senders`)."""
+    """Whether a write is applied even if its sender has hung up, because it can undo no newer one (`aio.senders`)."""
 
     def handler(self, method: str) -> Handler | None:
         """Return the handler for `method`, or None."""

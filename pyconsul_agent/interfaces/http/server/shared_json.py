@@ -12,9 +12,9 @@ from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary, finalize
 
-from pyconsul_agent.env.cache_budget import CacheBudget
-from pyconsul_agent.env.pacing import Pacer
-from pyconsul_agent.env.short_lived_cache import ShortLivedCache
+from pyconsul_agent.aio.pacing import Pacer
+from pyconsul_agent.budget.cache_budget import CacheBudget
+from pyconsul_agent.budget.short_lived_cache import ShortLivedCache
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, weight_of
 from pyconsul_agent.wire.go import gojson
 

@@ -23,7 +23,7 @@ from pyconsul_agent.interfaces.http.server.key_writes import KeyWrites, WritePat
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline
 from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
 from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 
 class ShortcutParts(Record):

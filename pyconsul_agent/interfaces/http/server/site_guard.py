@@ -11,8 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from pyconsul_agent.hostport import is_ip
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import is_ip
+from pyconsul_agent.primitives.record import Record
 
 ANY_HOST = "*"
 """The entry of `http_config.allowed_hosts` that turns the guard off."""

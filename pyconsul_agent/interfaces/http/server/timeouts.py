@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from abc import ABC, abstractmethod
 
-from pyconsul_agent.env.deadlines import Deadlines, caller_clock
-from pyconsul_agent.record import Record
+from pyconsul_agent.aio.deadlines import Deadlines, caller_clock
+from pyconsul_agent.primitives.record import Record
 
 NEVER = float("inf")
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 
-from pyconsul_agent import patterns
+from pyconsul_agent.primitives import patterns
 
 HEAD_BYTES_MAX = 4096
 HEADERS_MAX = 64

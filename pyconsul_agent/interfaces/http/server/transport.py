@@ -11,12 +11,11 @@ from collections.abc import Callable
 from functools import partial
 from wsgiref.handlers import format_date_time
 
+from pyconsul_agent.aio.deadlines import Deadlines
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import POLL_S, sleep
+from pyconsul_agent.budget.peer_quotas import PeerQuotas
 from pyconsul_agent.env.base import Clock, KeptSockets, Listener, Net
-from pyconsul_agent.env.deadlines import Deadlines
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.peer_quotas import PeerQuotas
-from pyconsul_agent.env.timeouts import POLL_S, sleep
-from pyconsul_agent.env.tls import AgentTLS
 from pyconsul_agent.interfaces.http.server.compression import Compressor, RunInWorker
 from pyconsul_agent.interfaces.http.server.connection import Connection, Recorder
 from pyconsul_agent.interfaces.http.server.handshakes import Handshakes
@@ -30,6 +29,7 @@ from pyconsul_agent.interfaces.http.server.response_batch import ResponseBatch
 from pyconsul_agent.interfaces.http.server.shortcuts import ShortcutParts, Shortcuts
 from pyconsul_agent.interfaces.http.server.timeouts import Timeouts
 from pyconsul_agent.telemetry.log_limits import LimitLog
+from pyconsul_agent.tls.contexts import AgentTLS
 
 UNIX_SCHEME = "unix://"
 UNIX_MODE = 0o600

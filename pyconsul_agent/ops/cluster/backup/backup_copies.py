@@ -12,16 +12,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.timeouts import sleep
+from pyconsul_agent.env.aws.s3_bucket import S3Bucket
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.s3_bucket import S3Bucket
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import NetError, format_os_error
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention, oldest_first
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.server.agreed_time import AgreedTime
 
 RETRY_S, RETRY_S_MAX = 5.0, 120.0

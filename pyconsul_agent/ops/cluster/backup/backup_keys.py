@@ -10,14 +10,14 @@ import hmac
 from collections.abc import Callable
 from functools import partial
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.ticks import next_tick
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import DecodeError, NoLeader, RPCError, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
 from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.server import metadata_tables
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler

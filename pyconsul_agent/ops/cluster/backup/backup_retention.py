@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from itertools import pairwise
 
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 
 HOUR_S = 3600
 DAY_S = 86400

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 from pyconsul_agent.config.options import Options, S3Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError, format_os_error
-from pyconsul_agent.record import fields
+from pyconsul_agent.primitives.record import fields
 
 CA_FILE_BYTES_MAX = 1024 * 1024
 PREFIX_BYTES_MAX = 512

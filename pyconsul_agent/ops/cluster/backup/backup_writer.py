@@ -7,10 +7,10 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.supervisor import is_cancelling
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Env, Files
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.supervisor import is_cancelling
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
 from pyconsul_agent.runtime.raft.driver import RaftNode

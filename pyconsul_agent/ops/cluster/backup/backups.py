@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_agent.backoff import backoff_s
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, StorageError, format_os_error
 from pyconsul_agent.ops.cluster.backup.backup_copies import BackupCopier, Destination, Series
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory, read_chunks
@@ -16,6 +15,7 @@ from pyconsul_agent.ops.cluster.backup.backup_writer import (
     save_before_restore,
 )
 from pyconsul_agent.ops.cluster.backup.series import BackupSeries
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.methods import STATUS_RAFT_STATS, Empty
 from pyconsul_agent.structs.observations import BackupStatus

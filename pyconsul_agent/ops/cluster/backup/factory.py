@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pyconsul_agent.config.options import Options
-from pyconsul_agent.env.s3_bucket import S3Bucket
+from pyconsul_agent.env.aws.s3_bucket import S3Bucket
 from pyconsul_agent.ops.cluster.backup.backup_copies import Destination
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
 from pyconsul_agent.ops.cluster.backup.backup_s3 import bucket_settings, copies_backups

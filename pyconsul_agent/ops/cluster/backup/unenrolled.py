@@ -9,9 +9,9 @@ import asyncio
 import re
 from functools import partial
 
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import DecodeError, RPCError, format_os_error
 from pyconsul_agent.ops.cluster.backup.backups import RETRY_S, Backups
 from pyconsul_agent.ops.cluster.backup.factory import make_backups

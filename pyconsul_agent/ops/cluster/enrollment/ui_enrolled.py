@@ -7,14 +7,14 @@ from hashlib import sha256
 
 from pyconsul_agent.acl.access import ANYONE, needs
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.env.derived_tokens import link_accessor_id
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
 from pyconsul_agent.interfaces.http.params import Defaults, request_token
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.routes import Route
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenPolicyLink
 from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.acl_methods import TOKEN_SET

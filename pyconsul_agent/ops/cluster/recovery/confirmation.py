@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
 from pyconsul_agent.ops.cluster.enrollment.server.granting import TRIAL_RESTORE_REFUSAL, EarlierCluster
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import MachineProgress, OperatorRequest, Progress, is_after_restore

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.env.timeouts import sleep
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConfigError, ConsulError
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import ca_fingerprints
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore

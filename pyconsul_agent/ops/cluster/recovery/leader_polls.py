@@ -5,9 +5,9 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from pyconsul_agent.aio.ticks import next_tick
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.client.node import ClientNode
-from pyconsul_agent.env.ticks import next_tick
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
 from pyconsul_agent.structs.methods import STATUS_LEADER

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import DecodeError, format_os_error
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.enrollment import Span
 from pyconsul_agent.telemetry.log_limits import ThrottledLog

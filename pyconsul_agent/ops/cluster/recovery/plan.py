@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from pyconsul_agent.ops.cluster.recovery.rules import have_quorum
 from pyconsul_agent.ops.cluster.recovery.states import ClusterState
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.recovery import DataCopy, ServerReport
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from pyconsul_agent.errors import StorageDamaged
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.quorum import voters
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.runtime.raft.log_copy import LogCopy
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import LogState

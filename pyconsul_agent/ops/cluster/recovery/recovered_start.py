@@ -8,29 +8,29 @@ from __future__ import annotations
 
 import hashlib
 
-from pyconsul_agent.agent.persist import lock_data_dir
+from pyconsul_agent.agent.services.persist import lock_data_dir
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.config.enrolled import RESTORE_FILE, stored_identity
 from pyconsul_agent.config.options import IDENTITY_FILE, Options
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import Env, Files
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import write_identity
 from pyconsul_agent.ops.cluster.enrollment.machine.server_prober import ServerProber
 from pyconsul_agent.ops.cluster.recovery import recoverable_data, rules
 from pyconsul_agent.ops.cluster.recovery.restore import AWAIT_MACHINES_S, AwaitedMachines
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.recovery import parse_peers
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.enrollment import SERVER
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.go import gojson
 
 PEERS_FILE = "raft/peers.json"
 
 
 def is_requested(files: Files, data_dir: str) -> bool:
-    """Whether `server.recovery` will apply a `peers.json` at this start."""
+    """Whether `server.membership.recovery` will apply a `peers.json` at this start."""
     return files.exists(f"{data_dir}/{PEERS_FILE}") and files.exists(f"{data_dir}/raft/peers.info")
 
 

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import ServerGreeting
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.quorum import can_elect
-from pyconsul_agent.record import Record, replace
 from pyconsul_agent.structs.enrollment import RESTORE_GENERATION_GAP, Span, Takeover, Trust
 
 ROUNDING_MS = 1000

@@ -14,8 +14,8 @@ from pyconsul_agent.fsm import snapshot as stream
 from pyconsul_agent.ops.cluster.backup.backup_directory import read_chunks
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import ca_fingerprints
 from pyconsul_agent.ops.cluster.recovery import rules, sealed_ca
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.record import replace
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.server.history.index_gap import index_after_gap
 from pyconsul_agent.server.metadata_tables import MACHINES, TRUST

@@ -10,7 +10,7 @@ import os
 from collections.abc import Iterator
 from typing import IO, Any
 
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.connect_ca import SEALED_CA_STATE_ID, CAConfiguration, CAConsulProviderState
 from pyconsul_agent.structs.raft import SnapshotMeta

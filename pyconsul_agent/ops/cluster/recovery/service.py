@@ -13,8 +13,8 @@ from pyconsul_agent.ops.cluster.recovery import recoverable_data, recovered_star
 from pyconsul_agent.ops.cluster.recovery.confirmation import TakeoverConfirmation
 from pyconsul_agent.ops.cluster.recovery.saved_cluster import Archive
 from pyconsul_agent.ops.cluster.recovery.stopped_server import request_recovery
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.quorum import voters
-from pyconsul_agent.record import replace
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.structs.enrollment import OperatorRequest
 from pyconsul_agent.structs.recovery import BEGIN, CONFIRM, REPORT, DataCopy, RecoveryRequest, ServerReport

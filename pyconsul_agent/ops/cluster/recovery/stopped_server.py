@@ -9,14 +9,14 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Mapping, Sequence
 
-from pyconsul_agent.agent.persist import LOCK_FILE, lock_data_dir
+from pyconsul_agent.agent.services.persist import LOCK_FILE, lock_data_dir
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.config.options import IDENTITY_FILE, Ports
 from pyconsul_agent.env.base import Env, Files
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import ConfigError, DecodeError
-from pyconsul_agent.hostport import endpoint, split
 from pyconsul_agent.ops.cluster.recovery import recoverable_data, rules
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import endpoint, split
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.raft.log_loading import HIGH_WATER_FILE
 from pyconsul_agent.runtime.raft.storage import LOG_FILE, SqliteRaftStorage
 from pyconsul_agent.structs.enrollment import Identity

@@ -9,12 +9,11 @@ from collections.abc import Callable, Collection
 from contextlib import suppress
 from functools import partial
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.ticks import next_tick
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.ticks import next_tick
 from pyconsul_agent.errors import ConsulError, NetError, Removed, StartAgain, format_os_error
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient, ServerGreeting
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore, write_identity
@@ -25,7 +24,8 @@ from pyconsul_agent.ops.cluster.recovery import rules
 from pyconsul_agent.ops.cluster.recovery.data_dir import NEXT_IDENTITY_FILE
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
 from pyconsul_agent.ops.cluster.recovery.rules import Evidence, Verdict
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server
 from pyconsul_agent.structs.enrollment import Grant, GrantReply, GrantRequest, Greeting, Trust, is_after_restore

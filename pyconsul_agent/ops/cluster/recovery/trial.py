@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NoReturn
 
 from pyconsul_agent.errors import RPCError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.structs.backups import SET_BACKUP_KEY
 from pyconsul_agent.structs.enrollment import PLAN_REMOVAL, REMOVE, RETIRE, ROTATE

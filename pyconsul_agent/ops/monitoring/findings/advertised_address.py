@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Interfaces
-from pyconsul_agent.env.log import Log
 
 GONE_AFTER_S = 30.0
 """How long the address must be missing. It also disappears briefly while the network is reconfigured."""

@@ -6,12 +6,12 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from operator import attrgetter
 
-from pyconsul_agent.env.certificates import Certificate, forbidden_names, read_certificate
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.timeouts import sleep
-from pyconsul_agent.env.tls import AgentTLS, Contexts, TLSMaterial
-from pyconsul_agent.env.tls_names import dns_name_matches
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.structs.observations import Lifetime
+from pyconsul_agent.tls.certificates import Certificate, forbidden_names, read_certificate
+from pyconsul_agent.tls.contexts import AgentTLS, Contexts, TLSMaterial
+from pyconsul_agent.tls.names import dns_name_matches
 
 DAY_S = 86_400.0
 EXPIRY_WARNING_DAYS = 28

@@ -7,11 +7,11 @@ import errno
 import math
 import sys
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.config.options import PRE_RESTORE_DIR_PREFIX, Options
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.observations import Observations
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, DIVERGED_PREFIX
 from pyconsul_agent.telemetry.stopwatch import Stopwatch

@@ -8,7 +8,7 @@ from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.findings.redaction import readable_summary
 from pyconsul_agent.ops.monitoring.findings.rules import faults_of_peers, own_faults
 from pyconsul_agent.ops.monitoring.kinds import KINDS, SETTLING_S
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.diagnosis import CRITICAL, SEVERITIES, UNKNOWN, WARNING, Finding, Reader
 from pyconsul_agent.structs.member import MemberStatus

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from pyconsul_agent.env.pacing import run_paced
+from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.ops.monitoring.findings.expected_servers import ExpectedServers
 from pyconsul_agent.server.additions import MonitoredParts
 from pyconsul_agent.server.ca_lifetimes import validity_periods
-from pyconsul_agent.server.directory import datacenter_servers
 from pyconsul_agent.server.leader.server_health import ServerState, all_healthy, failure_tolerance, unproven_links
+from pyconsul_agent.server.membership.directory import datacenter_servers
 from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.metadata_tables import unreadable_rows
 from pyconsul_agent.server.peering.findings import unknown_peers

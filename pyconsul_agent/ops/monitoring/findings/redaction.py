@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from pyconsul_agent import patterns
 from pyconsul_agent.ops.monitoring.condition import Condition
+from pyconsul_agent.primitives import patterns
 from pyconsul_agent.structs.diagnosis import ACCESSOR_IDS, Reader
 
 HIDDEN = "(hidden)"

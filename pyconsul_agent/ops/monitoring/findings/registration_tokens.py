@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.agent.local import LocalState
-from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.agent.services.local import LocalState
+from pyconsul_agent.aio.tasks import run_all
 from pyconsul_agent.structs.node_operations import MAINTENANCE_TYPE
 
 LOOKUP_INTERVAL_S = 60.0

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence, Set
 
-from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, severity_rank, topic_of
 from pyconsul_agent.ops.monitoring.notifications.causes import Causes, is_covered, with_covered
 from pyconsul_agent.ops.monitoring.notifications.problems import is_watched, message_problem
-from pyconsul_agent.record import MutableRecord, field, replace
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.record import MutableRecord, field, replace
 from pyconsul_agent.structs.notifications import FINDING, Incident, Receiver
 from pyconsul_agent.structs.slices import Steps, each_in_slices
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, topic_of
 from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms
@@ -27,8 +27,8 @@ from pyconsul_agent.ops.monitoring.notifications.problems import (
     is_watched,
     unconfirmed_resolutions,
 )
-from pyconsul_agent.rate import TokenBucket
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.rate import TokenBucket
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS_MAX
 from pyconsul_agent.state.failing_instances import FailingInstance
 from pyconsul_agent.state.store import Store

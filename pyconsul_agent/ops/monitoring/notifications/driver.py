@@ -13,11 +13,11 @@ from urllib.parse import urlsplit
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.agent.outgoing.request import Request
 from pyconsul_agent.agent.outgoing.response_parser import HeadBuffer
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.validate import receivers_warning
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import TaskOwner
 from pyconsul_agent.errors import DeliveryError, NetError, NetTimeout
 from pyconsul_agent.ops.monitoring.notifications.channel import Sender
 from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher
@@ -25,7 +25,7 @@ from pyconsul_agent.ops.monitoring.notifications.heartbeat import HEARTBEAT_TASK
 from pyconsul_agent.ops.monitoring.notifications.last_message import FatalErrorNotifier
 from pyconsul_agent.ops.monitoring.notifications.messages import Message
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.node import ServerNode
 from pyconsul_agent.structs.notifications import NotificationStatus, NotificationTest, Receiver, ReceiverResult
 from pyconsul_agent.wire.redaction import without_request_secrets

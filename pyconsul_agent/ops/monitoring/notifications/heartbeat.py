@@ -5,10 +5,10 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable
 
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.notifier import Notifier
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.notifier import Notifier
-from pyconsul_agent.env.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DeliveryError
 from pyconsul_agent.ops.monitoring.notifications.last_delivery import DELIVERED, FAILED, PAUSED, LastDelivery
 from pyconsul_agent.ops.monitoring.problems.monitor import BATCH_S, ProblemMonitor

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.server.metadata import metadata_version
 from pyconsul_agent.server.metadata_tables import INCIDENTS, go_json_codec
 from pyconsul_agent.server.protocols import Proposer

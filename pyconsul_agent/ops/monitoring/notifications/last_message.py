@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 
-from pyconsul_agent import patterns
-from pyconsul_agent.env.tasks import run_all
-from pyconsul_agent.env.timeouts import sleep, timeout
+from pyconsul_agent.aio.tasks import run_all
+from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.errors import DeliveryError
 from pyconsul_agent.ops.monitoring.kinds import KINDS
 from pyconsul_agent.ops.monitoring.notifications.channel import Sender
 from pyconsul_agent.ops.monitoring.notifications.messages import render
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.notifications import FINDING, FIRING, RESOLVED, Incident, Problem, Receiver
 from pyconsul_agent.wire.go.gotime import format_time

@@ -11,8 +11,8 @@ import hashlib
 import json
 from collections.abc import Sequence
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident
 

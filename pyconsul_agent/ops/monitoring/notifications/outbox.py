@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from pyconsul_agent.backoff import backoff_s
 from pyconsul_agent.errors import DeliveryError
+from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, Incident
 

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic, is_worse, topic_of
 from pyconsul_agent.ops.monitoring.kinds import NETWORK, kind_named
 from pyconsul_agent.ops.monitoring.problems.grouping import describe_problem, to_problem
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
     FailingInstance,

@@ -10,7 +10,7 @@ from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.check_history import is_unchecked
 from pyconsul_agent.ops.monitoring.problems.expected import SERVERS_SERVICE, ExpectationTracker
 from pyconsul_agent.ops.monitoring.problems.roles import RoleRules
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
     FailingInstance,

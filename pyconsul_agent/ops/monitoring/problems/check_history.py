@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
+from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.state.failing_instances import CRITICAL
 from pyconsul_agent.state.keys import check_key, service_key
 from pyconsul_agent.state.recorder import ReplacedRow

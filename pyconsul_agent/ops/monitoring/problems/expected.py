@@ -15,11 +15,11 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Generic, TypeVar
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.ops.monitoring.problems.check_history import CheckHistory, is_unchecked
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.ops.monitoring.problems.roles import DepartedHolders
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.server.metadata import CachedReader, MetadataTable
 from pyconsul_agent.server.metadata_tables import (
     ABSENT_MACHINES,

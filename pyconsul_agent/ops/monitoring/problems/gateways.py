@@ -6,10 +6,8 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import Any
 
-from pyconsul_agent.env.certificates import Certificate, read_certificate
-from pyconsul_agent.env.pem import certificates
 from pyconsul_agent.ops.monitoring.condition import Condition
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.structs.api_gateway_rules import route_services
@@ -22,6 +20,8 @@ from pyconsul_agent.structs.config_api_gateway import (
     Condition as StatusCondition,
 )
 from pyconsul_agent.structs.diagnosis import CRITICAL, WARNING
+from pyconsul_agent.tls.certificates import Certificate, read_certificate
+from pyconsul_agent.tls.pem import certificates
 from pyconsul_agent.wire.go.gotime import format_time
 
 ROUTE_KINDS = ("http-route", "tcp-route")

@@ -6,7 +6,7 @@ import shlex
 from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.ops.monitoring.condition import Condition, Topic
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.notifications import FINDING, NODE, Problem
 from pyconsul_agent.structs.slices import Steps, each_in_slices, run_steps
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 
 from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.metadata import CachedReader
 from pyconsul_agent.server.metadata_tables import LOSSES_MAX, MAINTENANCE_STARTS
 from pyconsul_agent.server.protocols import Proposer

@@ -10,10 +10,10 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence, Set
 
-from pyconsul_agent.bounded import BoundedCache
 from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.check_history import ENTRIES_MAX, CheckHistory
-from pyconsul_agent.record import Record, replace
+from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, WARNING, FailingInstance, combined_state
 from pyconsul_agent.state.keys import service_key
 from pyconsul_agent.state.registration import SERF_HEALTH

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from pyconsul_agent.acl.settings import ACLSettings
 from pyconsul_agent.acl.templates import TEMPLATES, node_identity_rules, render, service_identity_rules
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

@@ -15,7 +15,7 @@ from pyconsul_agent.acl.resolved import ANONYMOUS, ROOT_SECRETS
 from pyconsul_agent.acl.review import lint_policy
 from pyconsul_agent.acl.rules import parse_rules
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.acl.resolver import policy_texts
 from pyconsul_agent.server.endpoints.acl.shared import ACLService
 from pyconsul_agent.server.endpoints.rpc_service import query_handler, rpc_handler

@@ -8,8 +8,8 @@ from typing import TypeVar
 from pyconsul_agent.acl.access import evaluate_permission
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied, RPCError
-from pyconsul_agent.server.blocking import BlockingQueries
 from pyconsul_agent.server.endpoints.rpc_service import StoreService, rpc_handler
+from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state import acl_reads
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet

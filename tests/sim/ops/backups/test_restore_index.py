@@ -6,7 +6,7 @@ import json
 
 import pytest
 
-from pyconsul_agent.server.blocking import POST_RESTORE_WINDOW_S
+from pyconsul_agent.server.reads.blocking import POST_RESTORE_WINDOW_S
 from tests.sim import enrollment_support, takeover_support
 from tests.support.acl_cluster import API, ROOT, simulate
 from tests.support.journal_api import restart

@@ -4,15 +4,15 @@ import asyncio
 
 import pytest
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import open_stream
-from pyconsul_agent.env.pem import certificates as der_of
-from pyconsul_agent.env.tls import TLSMaterial, TLSSettings
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import create_signing_request
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.contexts import TLSMaterial, TLSSettings
+from pyconsul_agent.tls.pem import certificates as der_of
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate
 
 

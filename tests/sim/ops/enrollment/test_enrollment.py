@@ -6,14 +6,14 @@ import json
 
 import pytest
 
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.certificates import read_certificate
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.certificates import read_certificate
 from pyconsul_agent.wire.join_token import parse_join_token, secret_digest
 from tests.sim.enrollment_support import ROUTES, simulate
 

@@ -7,15 +7,15 @@ import pytest
 
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.config.enrolled import stored_identity
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.base import serve_streams
-from pyconsul_agent.env.tls_stream import upgrade_to_tls
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, exchange
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.structs.enrollment import GRANT, GREET, GrantRequest
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.stream import upgrade_to_tls
 from pyconsul_agent.wire.join_token import parse_join_token, secret_digest
 from pyconsul_agent.wire.netrpc import FirstByte
 from tests.sim.enrollment_support import ROUTES, connect, is_cut, remove, rotate, simulate, trust_secrets

@@ -3,13 +3,13 @@
 import pytest
 
 from pyconsul_agent.config.enrolled import stored_identity
-from pyconsul_agent.env import issuing
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import GrantRequest, Trust
 from pyconsul_agent.structs.recovery import RecoveryRequest
+from pyconsul_agent.tls import issuing
 from tests.sim.enrollment_support import ROUTES, simulate
 from tests.sim.takeover_support import QUIET
 

@@ -7,14 +7,14 @@ import pytest
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
 from pyconsul_agent.cli.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
-from pyconsul_agent.env import issuing
-from pyconsul_agent.env.pem import certificates as der_of
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Renewal
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.structs.enrollment import Authority, Trust
+from pyconsul_agent.tls import issuing
+from pyconsul_agent.tls.pem import certificates as der_of
 from pyconsul_agent.wire.join_token import parse_join_token
 from tests.sim.enrollment_support import ROUTES, YEAR_S, connect, is_cut, remove, rotate, simulate, trust_secrets
 

@@ -10,7 +10,7 @@ import re
 
 import pytest
 
-from pyconsul_agent.env.tasks import run_all
+from pyconsul_agent.aio.tasks import run_all
 from pyconsul_agent.ops.monitoring.notifications import alarms
 from pyconsul_agent.ops.monitoring.notifications.alarms import Alarms, Timer
 from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher

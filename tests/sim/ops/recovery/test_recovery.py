@@ -8,7 +8,7 @@ import itertools
 import pytest
 
 from pyconsul_agent.errors import RaftError, StorageError
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.raft.memory_storage import MemoryRaftStorage
 from pyconsul_agent.runtime.raft.recovery import recover
 from pyconsul_agent.sim.world import World

@@ -10,7 +10,7 @@ from pyconsul_agent.config.trial import restrict_to_loopback
 from pyconsul_agent.env.real import RealFiles
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.ops.cluster.backup.backup_s3 import ca_file_problem
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from tests.unit.config.option_table_support import load_options
 
 

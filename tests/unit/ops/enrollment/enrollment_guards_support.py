@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock, MagicMock
 
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.enrollment import Trust
 from tests.unit.server.blocking_support import run

@@ -9,7 +9,7 @@ from pyconsul_agent.errors import LivenessUnknown, NoLeader, RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import vouchers
 from pyconsul_agent.ops.cluster.enrollment.machine.grants import server_proof
 from pyconsul_agent.ops.cluster.enrollment.server.admission import Admission
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import AdmitRequest, Machine, StoredJoinToken, Takeover
 from pyconsul_agent.wire.join_token import ID_CHARACTERS, secret_digest
 from tests.unit.ops.enrollment.enrollment_guards_support import TRUST, Leader

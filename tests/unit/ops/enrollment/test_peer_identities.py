@@ -6,11 +6,11 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.peers import PRUNE_THRESHOLD_MIN, PeerAuthorizer
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, SERVER, Trust
+from pyconsul_agent.tls import issuing
 
 NOW = 1_800_000_000
 KEY = issuing.make_key()

@@ -7,7 +7,7 @@ import pytest
 from pyconsul_agent.errors import LivenessUnknown, NoLeader, RPCError
 from pyconsul_agent.ops.cluster.enrollment.server import retirement, stages
 from pyconsul_agent.ops.cluster.enrollment.server.retirement import Retirement
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import Departures, Machine, OperatorRequest
 from tests.unit.ops.enrollment.enrollment_guards_support import TRUST, Leader
 from tests.unit.server.blocking_support import run

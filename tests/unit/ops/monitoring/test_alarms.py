@@ -14,7 +14,7 @@ from pyconsul_agent.ops.monitoring.notifications.problems import (
     unconfirmed_resolutions,
 )
 from pyconsul_agent.ops.monitoring.problems.grouping import by_topic, to_problem
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.notifications import Incident, Problem, Receiver
 from pyconsul_agent.structs.slices import run_steps

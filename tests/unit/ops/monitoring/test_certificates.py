@@ -7,8 +7,8 @@ import time
 import pytest
 
 from pyconsul_agent.app.auto_reload import INTERVAL_S, AutoReload
-from pyconsul_agent.env.tls import AgentTLS, TLSSettings, load_contexts
 from pyconsul_agent.ops.monitoring.findings.certificates import OwnCertificates
+from pyconsul_agent.tls.contexts import AgentTLS, TLSSettings, load_contexts
 from tests.support.certificates import DAY, SERVER, Authority
 from tests.support.memory_files import MemoryFiles
 from tests.support.memory_net import Recorder, run

@@ -2,7 +2,6 @@
 
 import pytest
 
-from pyconsul_agent.env.certificates import Certificate
 from pyconsul_agent.ops.monitoring.problems import gateways
 from pyconsul_agent.state.config_entry import entry_key
 from pyconsul_agent.state.store import Store
@@ -16,6 +15,7 @@ from pyconsul_agent.structs.config_api_gateway import (
     ResourceReference,
     Status,
 )
+from pyconsul_agent.tls.certificates import Certificate
 
 DAY_S = 86_400
 

@@ -10,7 +10,7 @@ from pyconsul_agent.ops.monitoring.notifications.driver import configured_receiv
 from pyconsul_agent.ops.monitoring.notifications.incidents import find_receiver
 from pyconsul_agent.ops.monitoring.notifications.messages import ZERO_WIDTH_SPACE, render, render_waiting
 from pyconsul_agent.ops.monitoring.notifications.outbox import Outbox
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.metadata_tables import INCIDENTS, MISSING_SERVICES
 from pyconsul_agent.structs.notifications import FIRING, Incident, MissingService, Problem
 from tests.unit.config.option_table_support import load_options

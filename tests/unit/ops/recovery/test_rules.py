@@ -5,7 +5,7 @@ import pytest
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import ServerGreeting
 from pyconsul_agent.ops.cluster.recovery import rules
 from pyconsul_agent.ops.cluster.recovery.rules import Evidence, Verdict
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import Greeting, Span, Takeover
 
 RESTORED_S, CONFIRMED_S, NOW_S = 1000, 1100, 1200

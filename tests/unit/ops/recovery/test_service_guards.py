@@ -7,7 +7,7 @@ import pytest
 
 from pyconsul_agent.errors import RPCError, StartAgain
 from pyconsul_agent.ops.cluster.recovery import service
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.recovery import BEGIN, DataCopy, RecoveryRequest, ServerReport
 
 LOG = DataCopy(index=40)

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Files
-from pyconsul_agent.env.log import Log
 from pyconsul_agent.errors import Removed, StartAgain, format_os_error
 from pyconsul_agent.structs.enrollment import NEXT_KEY_FILE
+from pyconsul_agent.tls import issuing
 
 STOPPED_FILE = "enrollment.stopped"
 """The file that records why the agent stopped permanently. The agent refuses to start while it exists."""

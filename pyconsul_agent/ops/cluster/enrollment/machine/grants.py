@@ -6,12 +6,12 @@ from collections.abc import Callable, Sequence
 
 from cryptography.hazmat.primitives.asymmetric.types import CertificatePublicKeyTypes as PublicKey
 
-from pyconsul_agent.env import issuing
 from pyconsul_agent.env.derived_tokens import token_secret
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, vouchers
 from pyconsul_agent.ops.cluster.enrollment.machine.certificates import BACKDATED_S
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, EPHEMERAL, SERVER, Authority, Grant, Machine, Trust
+from pyconsul_agent.tls import issuing
 
 SECRET_BYTES = 32
 ADMIN, DNS = "admin", "dns"

@@ -6,13 +6,13 @@ import asyncio
 import posixpath
 from collections.abc import Callable, Sequence
 
-from pyconsul_agent.env import issuing
+from pyconsul_agent.aio.notifier import Notifier
 from pyconsul_agent.env.base import Blocking, Clock, Files
-from pyconsul_agent.env.notifier import Notifier
 from pyconsul_agent.errors import ConfigError, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import SERVER, Grant, GrantRequest, Identity, Trust
+from pyconsul_agent.tls import issuing
 from pyconsul_agent.wire.enrollment import EXTRAS_FILE, encode_extras, encode_identity, takeover_file
 
 KEY_FILE = "enrollment.key"

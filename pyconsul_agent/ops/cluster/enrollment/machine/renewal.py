@@ -6,21 +6,21 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequen
 from contextlib import aclosing
 from functools import lru_cache, partial
 
-from pyconsul_agent.backoff import backoff_s
+from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.tasks import run_until_first_done
+from pyconsul_agent.aio.ticks import next_tick
+from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.capabilities import PROOF_TAG
 from pyconsul_agent.env.base import Address, Env, Resolver
-from pyconsul_agent.env.log import Log
-from pyconsul_agent.env.tasks import run_until_first_done
-from pyconsul_agent.env.ticks import next_tick
-from pyconsul_agent.env.timeouts import sleep
 from pyconsul_agent.errors import ConsulError, Disconnected, NetError, NetTimeout, NoLeader, Removed, format_os_error
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import WAIT_S, EnrollmentClient, Unfit
 from pyconsul_agent.ops.cluster.enrollment.machine.final_stop import WasRetired
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
 from pyconsul_agent.ops.cluster.enrollment.machine.peers import accepts_server
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.backoff import backoff_s
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 from pyconsul_agent.runtime.gossip.pool import GossipPool
 from pyconsul_agent.serf.consul import parse_server

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 
+from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.env.timeouts import timeout
 from pyconsul_agent.errors import ConsulError, DialRefused
-from pyconsul_agent.hostport import endpoint
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient, ServerGreeting, Unfit
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Seeds
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives.hostport import endpoint
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.gossip.address import parse_join_address
 
 LOOKUP_S_MAX = 5.0

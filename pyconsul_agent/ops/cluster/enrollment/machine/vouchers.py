@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import hmac
 
-from pyconsul_agent import patterns
-from pyconsul_agent.record import Record
+from pyconsul_agent.primitives import patterns
+from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.enrollment import Machine, Trust
 
 VOUCHER_PATTERN = patterns.pattern(r"([0-9]{1,18}):([0-9]{1,18}):([0-9a-f]*):([0-9a-f]{64}):[0-9a-f]{64}")

@@ -15,7 +15,7 @@ from pyconsul_agent.ops.cluster.enrollment.machine import certificates, grants
 from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
 from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows
 from pyconsul_agent.ops.cluster.enrollment.server.stages import rotation_due_at, secrets_digest
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.rpc_service import RPCService, rpc_handler
 from pyconsul_agent.structs import enrollment
 from pyconsul_agent.structs.enrollment import (

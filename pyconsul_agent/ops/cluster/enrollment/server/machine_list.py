@@ -7,14 +7,14 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import NoReturn
 
-from pyconsul_agent.env.log import Log
+from pyconsul_agent.aio.log import Log
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine.identity_store import IdentityStore
 from pyconsul_agent.ops.cluster.enrollment.server.roster import Roster
 from pyconsul_agent.ops.cluster.enrollment.server.rows import EnrollmentRows, Row
 from pyconsul_agent.ops.cluster.enrollment.server.stages import gossip_key_digest, secrets_digest
 from pyconsul_agent.ops.cluster.enrollment.server.tokens import EnrollmentTokens
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.protocols import Proposer
 from pyconsul_agent.structs.enrollment import (
     FORMAT_VERSION,

@@ -12,7 +12,7 @@ from typing import TypeVar
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.grants import SECRET_BYTES
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, CONSUL, DROP, HTTPS, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from pyconsul_agent.env.derived_tokens import enrollment_accessor_id, token_secret
 from pyconsul_agent.ops.cluster.enrollment.machine.grants import DNS, admin_secret, agent_secret
-from pyconsul_agent.record import replace
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.endpoints.acl.tokens import management_token
 from pyconsul_agent.server.endpoints.shared import propose
 from pyconsul_agent.server.leader.acl import BATCH_ROWS

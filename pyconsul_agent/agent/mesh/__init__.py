@@ -1,0 +1,1 @@
+"""Watches what this agent's proxies and gateways need."""

@@ -1,0 +1,1 @@
+"""Tools for asyncio: owned tasks, timeouts, notifications, and the record of unexpected errors."""

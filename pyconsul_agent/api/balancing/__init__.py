@@ -1,0 +1,1 @@
+"""Calls services by name, through aiohttp, httpx and requests."""

@@ -1,0 +1,1 @@
+"""Keeps the running program registered as a service."""

@@ -1,0 +1,1 @@
+"""The containers that keep caches, large reads and connections within their bounds."""

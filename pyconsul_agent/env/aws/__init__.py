@@ -1,0 +1,1 @@
+"""Calls to AWS, which botocore makes in child processes."""

@@ -1,0 +1,1 @@
+"""What code inside another Python program needs: a loop in a thread, forks, loopback addresses, faults."""

@@ -1,0 +1,1 @@
+"""Takes an RPC to its endpoint: limits, dispatch, forwarding."""

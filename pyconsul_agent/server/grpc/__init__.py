@@ -1,0 +1,1 @@
+"""The gRPC services on the server port."""

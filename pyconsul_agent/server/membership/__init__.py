@@ -1,0 +1,1 @@
+"""Which servers exist, and how this one joins and leaves them."""

@@ -1,0 +1,1 @@
+"""Runs a read: consistency, blocking, and the caches of replies."""

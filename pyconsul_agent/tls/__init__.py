@@ -1,0 +1,1 @@
+"""Certificates, keys and TLS, on top of `env`."""

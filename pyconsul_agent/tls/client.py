@@ -1,0 +1,64 @@
+"""TLS contexts for outgoing connections.
+
+The blocking client uses this module, so it imports only the standard library.
+"""
+
+from __future__ import annotations
+
+import functools
+import ssl
+from collections.abc import Sequence
+
+from pyconsul_agent.tls.names import ClientContext
+
+CHECK_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:HIGH:3DES:!aNULL:!PSK:!SRP"
+"""The TLS 1.2 cipher suites of checks, which include Go's. Python's default depends on how it was built."""
+OP_LEGACY_SERVER_CONNECT = 0x4
+"""OpenSSL's option to accept servers that lack RFC 5746. Python names it only from version 3.12."""
+
+
+def verify_as_go(context: ssl.SSLContext) -> None:
+    """Make `context` accept the same certificates as Go on every Python version, so checks and commands match Consul's.
+
+    Python 3.13 and later reject certificates that lack fields required by RFC 5280, such as the authority key
+    identifier. Earlier versions do not accept an intermediate CA as a trust anchor. Go has neither restriction.
+    """
+    context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
+
+
+def client_context(authorities: Sequence[bytes] = ()) -> ssl.SSLContext:
+    """Return a client context that trusts these CAs (DER), or the system's CAs if there are none."""
+    context = ClientContext()
+    if authorities:
+        context.load_verify_locations(cadata=b"".join(authorities))
+    else:
+        context.load_default_certs()
+    verify_as_go(context)
+    return context
+
+
+@functools.cache
+def system_trust_context(*protocols: str, verify: bool = True, is_check: bool = False) -> ssl.SSLContext:
+    """Return a context that trusts the system's CAs and offers `protocols` by ALPN. Cached, since the CAs take 1 MB."""
+    context = client_context() if verify else ClientContext()
+    configure_context(context, protocols, verify=verify)
+    if is_check:
+        context.minimum_version = ssl.TLSVersion.TLSv1_2
+        accept_older_servers(context, verify=verify)
+    return context
+
+
+def accept_older_servers(context: ssl.SSLContext, *, verify: bool) -> None:
+    """Accept the cipher suites and keys that Consul's checks accept, whatever the defaults of Python and OpenSSL."""
+    # Like Go, level 1 accepts RSA keys of 1,024 bits, and refuses certificates that are signed with SHA-1.
+    context.set_ciphers(f"{CHECK_CIPHERS}:@SECLEVEL={1 if verify else 0}")
+    context.options |= OP_LEGACY_SERVER_CONNECT
+
+
+def configure_context(context: ssl.SSLContext, protocols: Sequence[str], *, verify: bool) -> None:
+    """Offer `protocols` by ALPN, if any is named. Without `verify` any certificate is accepted."""
+    if any(protocols):
+        context.set_alpn_protocols(protocols)
+    if not verify:
+        context.check_hostname = False
+        context.verify_mode = ssl.CERT_NONE
