@@ -72,7 +72,10 @@ TAGS = "/v1/catalog/services"
 """Consul lists the tags of a service in an order of its own each time."""
 
 
-UNKNOWN_TO_1_8 = ("Proxy", "Connect", "Interval", "Timeout", "ExposedPort")
+UNKNOWN_TO_1_8 = (
+    *("Proxy", "Connect", "Interval", "Timeout", "ExposedPort"),
+    *("Peer", "PeerName", "SamenessGroup", "Targets"),
+)
 
 
 def read_state(agent: Agent) -> dict[str, Any]:
@@ -93,7 +96,7 @@ def diff_states(state: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
 
 
 def without(value: Any, *names: str) -> Any:
-    """A JSON value without members of these names: 1.8 shows some of them otherwise than 1.10."""
+    """A JSON value without members of these names: 1.8 lacks some of them, or shows them differently."""
     if isinstance(value, dict):
         return {key: without(item, *names) for key, item in value.items() if key not in names}
     return [without(item, *names) for item in value] if isinstance(value, list) else value
