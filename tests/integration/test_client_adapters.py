@@ -359,7 +359,7 @@ def test_async_httpx2_fails_over(client, instance, httpx2):
 )
 def test_missing_library_error_names_extra(module, extra, call, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
-    monkeypatch.delitem(sys.modules, f"pyconsul_agent.api.for_{extra}", raising=False)
+    monkeypatch.delitem(sys.modules, f"pyconsul_agent.api.balancing.for_{extra}", raising=False)
     with pytest.raises(ModuleNotFoundError, match=rf"{module} is not installed: .*pyconsul-agent\[{extra}\]"):
         call(sync.Consul("http://127.0.0.1:1"))
 
