@@ -38,9 +38,12 @@ from pyconsul_agent.errors import ConfigError, DecodeError
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
 from pyconsul_agent.state.migration import uncertain_features
+from pyconsul_agent.state.store import Store
 from pyconsul_agent.version import consul_release
 
 UNCHANGED = "Error: nothing was changed"
+SNAPSHOT_ATTEMPTS = 5
+"""With TLS, a Consul server sometimes resets the connection on which another agent asks it for a snapshot."""
 ROOT_LINE = "User=root"
 VERSION_FILE = "reported-version.hcl"
 VERSION_REASON = (
@@ -171,11 +174,21 @@ def _is_old_consul(context: Context, api: API) -> bool:
     return True
 
 
+def _download_state(api: API, attempts: int = SNAPSHOT_ATTEMPTS) -> Store:
+    """Return the cluster's state. Raises APIError and DecodeError."""
+    try:
+        # A stale snapshot comes from this server itself, which then has little of its log left to convert.
+        with api.download(call(Snapshots.save).with_query({"stale": True})) as (_, chunks):
+            return migrate.restore_state(chunks)
+    except (APIError, DecodeError):
+        if attempts == 1:
+            raise
+    return _download_state(api, attempts - 1)
+
+
 def _list_incompatibilities(context: Context, api: API, options: Options) -> str:
     """Print what would stop working, and return why that stops the switch, or "". Raises APIError, DecodeError."""
-    # A stale snapshot comes from this server itself, which then has little of its log left to convert.
-    with api.download(call(Snapshots.save).with_query({"stale": True})) as (_, chunks):
-        store = migrate.restore_state(chunks)
+    store = _download_state(api)
     blockers = migrate.list_blockers(store, options)
     notes = [warning for warning in options.warnings if not warning.startswith(SKIPPED_FILE_MESSAGE)]
     migrate.print_report(context, blockers, uncertain_features(store), notes)
