@@ -359,7 +359,8 @@ def test_async_httpx2_fails_over(client, instance, httpx2):
 )
 def test_missing_library_error_names_extra(module, extra, call, monkeypatch):
     monkeypatch.setitem(sys.modules, module, None)
-    monkeypatch.delitem(sys.modules, f"pyconsul_agent.api.balancing.for_{extra}", raising=False)
+    for name in [name for name in sys.modules if name.startswith("pyconsul_agent.") and name.endswith(f".for_{extra}")]:
+        monkeypatch.delitem(sys.modules, name)
     with pytest.raises(ModuleNotFoundError, match=rf"{module} is not installed: .*pyconsul-agent\[{extra}\]"):
         call(sync.Consul("http://127.0.0.1:1"))
 

@@ -36,7 +36,8 @@ from pyconsul_agent.app import preload
 from pyconsul_agent.config.options import ACL, Options
 
 preload.DELAY_S = 0
-options = Options(server=sys.argv[1] == "server", acl=ACL(enabled=True), enable_syslog=True)
+has_all = sys.argv[1] == "server with everything"
+options = Options(server=sys.argv[1] != "client", acl=ACL(enabled=has_all), enable_syslog=has_all)
 asyncio.run(preload.preload(options, types.SimpleNamespace(debug=len)))
 """
 UNREACHED_SCRIPT = """
@@ -81,7 +82,7 @@ def run_after_preload(role, script):
 
 @pytest.mark.gate
 def test_function_level_imports_are_preloaded():
-    unreached = run_after_preload("server", UNREACHED_SCRIPT)
+    unreached = run_after_preload("server with everything", UNREACHED_SCRIPT)
     assert unreached == {"uvloop", "yaml"}, "the first is loaded with the loop, the second for k8s only"
 
 

@@ -460,7 +460,7 @@ def agent(consul):
 async def test_it(agent, pytestconfig):
     agent.kv.put("a", "1")
     assert agent.kv.get("a") == await agent.awaited.kv.get("a") == "1"
-    assert pytestconfig.getoption("consul_seed") == 7
+    assert pytestconfig.getoption("pyconsul_seed") == 7
 """
     outcome, output = tests(code, "--consul-seed=7")
     assert outcome == {"passed": 1}, output
