@@ -46,6 +46,7 @@ def stop_with_open_connection(agent, connection):
 @pytest.mark.gate
 def test_requests_between_two_processes_are_served(agent):
     with connect(agent) as old, connect(agent) as new, socket.socket(type=socket.SOCK_DGRAM) as resolver:
+        wait_for(lambda: agent.peek("/v1/catalog/nodes"), "the leader has registered its node")
         stop_with_open_connection(agent, old)
         new.request("GET", "/v1/kv/color?raw")
         resolver.settimeout(PATIENCE_S)
