@@ -352,6 +352,7 @@ def discard_task(task: asyncio.Task[Any]) -> None:
     """
     task._log_destroy_pending = False  # type: ignore[attr-defined]
     asyncio.tasks._unregister_task(task)
+    asyncio.set_event_loop(None)  # otherwise a `gather` in such a block creates a real loop, which nobody closes
     _close_coroutine(task.get_coro())
 
 
