@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Callable
-from typing import TypeVar
+from collections.abc import Callable, Coroutine
+from typing import Any, TypeVar
 
 from pyconsul_agent.aio.deadlines import Deadlines
 from pyconsul_agent.aio.pacing import WakeQueue, run_paced
@@ -104,6 +104,34 @@ class _BlockedRead:
             self.done.set_result(False)
 
 
+class _Restores:
+    """Tells which indexes a snapshot restore may have undone. `applied` returns the index of the last applied entry.
+
+    A watcher may be between two requests when the restore happens. Its next request has an index from the old state,
+    and would block although its data is outdated. compat: Consul ends only the queries that are waiting at the time of
+    the restore.
+    """
+
+    def __init__(self, store: Store, applied: Callable[[], int]) -> None:
+        self._store = store
+        self._applied_index = applied
+        self._recent_until = 0.0
+        store.on_replaced = self._on_restore
+
+    def may_have_undone(self, index: int, reply: QueryMeta, basis: PermissionBasis) -> bool:
+        """Return whether a watcher's index may belong to a reply that a restore has undone."""
+        if index == basis.changed_at:  # the guard reports this index for the current rows
+            return False
+        return max(1, reply.index) < index <= self._lost_index_max()
+
+    def _lost_index_max(self) -> int:
+        is_recent = asyncio.get_running_loop().time() < self._recent_until
+        return self._applied_index() if is_recent else restore_index(self._store) - 1
+
+    def _on_restore(self) -> None:
+        self._recent_until = asyncio.get_running_loop().time() + POST_RESTORE_WINDOW_S
+
+
 class BlockingQueries:
     """Runs reads against the local store, and fills in the query metadata of each reply.
 
@@ -128,9 +156,7 @@ class BlockingQueries:
         budget: CacheBudget | None = None,
     ) -> None:
         self.cache = QueryCache(store, budget or CacheBudget(), is_enabled=caches_replies)
-        self._applied_index = applied
-        self._post_restore_until = 0.0
-        store.on_replaced = self._on_restore
+        self._restores = _Restores(store, applied)
         self._rights_basis = basis
         self._store = store
         self._consistency = consistency
@@ -140,14 +166,14 @@ class BlockingQueries:
         self._deadlines = Deadlines()
         self._wake_queue = WakeQueue()
 
-    async def run(
+    def run(
         self,
         options: QueryOptions,
         query: Callable[[WatchSet], ReplyT | Steps[ReplyT]],
         *,
         found: Callable[[ReplyT], bool] = lambda reply: True,
         keeps_index: bool = False,
-    ) -> ReplyT:
+    ) -> Coroutine[Any, Any, ReplyT]:
         """Run `query`, and repeat it after each relevant change until its index exceeds `options.min_query_index`.
 
         `query` reads the store, records what it read in its WatchSet, and sets the reply's index. It must return a new
@@ -157,15 +183,28 @@ class BlockingQueries:
 
         Raises RPCError if consistency cannot be established, and anything that `query` raises.
         """
-        reply: ReplyT | Steps[ReplyT]
+        # This is not a coroutine, to save a frame in every blocked read.
         if options.min_query_index <= 0:
-            index_min = 0 if keeps_index else restore_index(self._store)
-            reply = query(WatchSet())
-            if not isinstance(reply, QueryMeta):
-                reply = await self._compute_in_turn(reply, lambda: query(WatchSet()))
-                _reserve_rows(reply)
-            return self.finish(reply, index_min)
-        threshold = IndexThreshold(options.min_query_index)
+            return self._read_once(query, keeps_index)
+        return self._read_until_changed(options, query, found, keeps_index)
+
+    async def _read_once(self, query: Callable[[WatchSet], ReplyT | Steps[ReplyT]], keeps_index: bool) -> ReplyT:
+        index_min = 0 if keeps_index else restore_index(self._store)
+        reply = query(WatchSet())
+        if not isinstance(reply, QueryMeta):
+            reply = await self._compute_in_turn(reply, lambda: query(WatchSet()))
+            _reserve_rows(reply)
+        return self.finish(reply, index_min)
+
+    async def _read_until_changed(
+        self,
+        options: QueryOptions,
+        query: Callable[[WatchSet], ReplyT | Steps[ReplyT]],
+        found: Callable[[ReplyT], bool],
+        keeps_index: bool,
+    ) -> ReplyT:
+        awaited_index = options.min_query_index
+        threshold = IndexThreshold(awaited_index)
         deadline = self.deadline(options)
         can_block = True
         basis = self._rights_basis(options.token)
@@ -182,7 +221,7 @@ class BlockingQueries:
             # Only the rows' own index ends the wait at once. Some clients wait with a row's `ModifyIndex`, which stays
             # below the restore index, and they would spin.
             rows_index = max(1, reply.index)
-            if index_min > rows_index and not _must_see_fall(reply, options.min_query_index, index_min):
+            if index_min > rows_index and not _must_see_fall(reply, awaited_index, index_min):
                 set_frozen_fields(reply, index=index_min)
             # The token may have changed while this read was blocked. The query still uses the old permissions, so
             # return to the guard, which authorizes the caller again.
@@ -194,7 +233,7 @@ class BlockingQueries:
                 if is_large:
                     _reserve_rows(reply)
                 return self.finish(reply)
-            if options.min_query_index < index_min or self._is_lost(options.min_query_index, reply, basis):
+            if awaited_index < index_min or self._restores.may_have_undone(awaited_index, reply, basis):
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             if basis.watch is not None:
                 watch.include(basis.watch)
@@ -227,25 +266,6 @@ class BlockingQueries:
         """Wake the blocked reads when leadership is lost, so that those that need the leader look for it again."""
         if not is_leader:
             self._store.watchers.wake_all()
-
-    def _is_lost(self, index: int, reply: QueryMeta, basis: PermissionBasis) -> bool:
-        """Return whether a watcher's index may belong to a reply that a restore has undone."""
-        if index == basis.changed_at:  # the guard reports this index for the current rows
-            return False
-        return max(1, reply.index) < index <= self._lost_index_max()
-
-    def _lost_index_max(self) -> int:
-        """Return the highest index that a restore may have undone.
-
-        A watcher may be between two requests when the restore happens. Its next request has an index from the old
-        state, and would block although its data is outdated. compat: Consul ends only the queries that are waiting at
-        the time of the restore.
-        """
-        is_recent = asyncio.get_running_loop().time() < self._post_restore_until
-        return self._applied_index() if is_recent else restore_index(self._store) - 1
-
-    def _on_restore(self) -> None:
-        self._post_restore_until = asyncio.get_running_loop().time() + POST_RESTORE_WINDOW_S
 
     def deadline(self, options: QueryOptions) -> float:
         """Return the deadline, in event loop time, for a blocking read that starts now."""
