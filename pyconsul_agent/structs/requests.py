@@ -75,6 +75,14 @@ def without_wait(options: QueryT) -> QueryT:
     return replace(options, min_query_index=0, max_query_time=Duration(0))
 
 
+def is_cache_refresh(options: QueryOptions) -> bool:
+    """Return whether a blocking query comes from a cache, which decides for itself when to read or block again.
+
+    The agent's cache marks its queries with `must_revalidate`. A user's `Cache-Control` header can set that too.
+    """
+    return options.must_revalidate
+
+
 class QueryMeta(GoStruct, HoldsRows):
     """The metadata common to all read responses: the index, and how up to date the responding server was."""
 

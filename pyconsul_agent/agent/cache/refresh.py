@@ -230,7 +230,7 @@ class Refresher:
             await sleep(pause_s)
         request = slot.request
         if index:
-            # `must_revalidate` ends the wait if the call moves to another server (`runtime/rpc/retries.py`).
+            # `must_revalidate` ends the wait if the call moves to another server: see `is_cache_refresh`.
             request = replace(request, min_query_index=index, max_query_time=duration(wait_s), must_revalidate=True)
         try:
             reply = await self._caller.call(slot.method, request)

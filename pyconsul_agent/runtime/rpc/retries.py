@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 from pyconsul_agent.errors import Disconnected, RPCError, ServerStopping, Unsent
 from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICES, HEALTH_SERVICE_NODES
-from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait, without_wait
+from pyconsul_agent.structs.requests import QueryOptions, is_cache_refresh, wait_s_of, with_wait, without_wait
 
 RequestT = TypeVar("RequestT")
 
@@ -80,14 +80,14 @@ class Retries(Generic[RequestT]):
     def next_request(self) -> RequestT:
         """Begin another attempt, and return its request. A blocking query gets only the rest of its `wait`.
 
-        A cache's refresh sets `must_revalidate`, and does not block again. The next server may have other rows at the
-        same index, because it was restarted with another `default_policy`, or restored in the meantime.
+        A cache's refresh does not block again. The next server may have other rows at the same index, because it
+        was restarted with another `default_policy`, or restored in the meantime.
         """
         self._attempt_started_at = _now()
         request = self._request
         if not isinstance(request, QueryOptions) or request.min_query_index <= 0:
             return request
-        if request.must_revalidate:
+        if is_cache_refresh(request):
             return without_wait(request)
         if self._attempt_started_at - self._started_at < NEGLIGIBLE_DELAY_S:
             return request

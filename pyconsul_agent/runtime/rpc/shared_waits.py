@@ -19,7 +19,7 @@ from pyconsul_agent.aio.inline import PendingResult
 from pyconsul_agent.aio.pacing import WakeQueue
 from pyconsul_agent.errors import NoLeader, RPCError, as_rpc_error
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.requests import QueryOptions, wait_s_of, with_wait, without_wait
+from pyconsul_agent.structs.requests import QueryOptions, is_cache_refresh, wait_s_of, with_wait, without_wait
 from pyconsul_agent.wire import msgpack
 
 Call = Callable[[Method[Any, Any], Any], Coroutine[Any, Any, Any]]
@@ -97,7 +97,7 @@ class SharedBlockingQueries:
             # After a restore, a Consul server responds with the old state, and the next call would block on an index
             # that no longer exists. So read again, unless the caller is a cache, which does that itself.
             is_same_index = getattr(reply, "index", 0) == request.min_query_index
-            must_reread = is_same_index and not request.must_revalidate
+            must_reread = is_same_index and not is_cache_refresh(request)
             if is_same_index and now() >= deadline:
                 outcome = _NoReply.KEEP_WAITING
             elif waiters or must_reread:
