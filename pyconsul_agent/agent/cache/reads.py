@@ -16,7 +16,8 @@ from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
-from pyconsul_agent.agent.cache.refresh import FetchSlot, Refresher
+from pyconsul_agent.agent.cache.refresh import Refresher
+from pyconsul_agent.agent.cache.slots import FetchSlot
 from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS, CacheEntry, CacheLimits, CacheTable, LastRendering
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.aio.defects import log_failure

@@ -7,7 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.agent.cache import reads as cache
-from pyconsul_agent.agent.cache import refresh as cache_refresh
+from pyconsul_agent.agent.cache import subscriptions
 from tests.support.acl_cluster import ROOT, rule
 from tests.support.example_cluster import example
 
@@ -88,7 +88,7 @@ def test_responses_are_not_cached_when_agent_cache_is_disabled():
 
 @pytest.mark.heavy
 def test_response_cache_hits_keep_entry_alive(monkeypatch):
-    monkeypatch.setattr(cache_refresh, "STREAM_IDLE_S", 5.0)
+    monkeypatch.setattr(subscriptions, "STREAM_IDLE_S", 5.0)
 
     async def scenario(site):
         line = await site.line(site.client)

@@ -8,9 +8,9 @@ import pytest
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED, PermissionRevoked
 from pyconsul_agent.agent.cache import reads as caches
+from pyconsul_agent.agent.cache.leader_checks import LEADER_READS_MAX
 from pyconsul_agent.agent.cache.outages import PROBE_INTERVAL_S
 from pyconsul_agent.agent.cache.reads import Cache, cache_key
-from pyconsul_agent.agent.cache.refresh import LEADER_READS_MAX
 from pyconsul_agent.agent.cache.table import (
     BYTES_PER_ENTRY,
     IN_USE_S,

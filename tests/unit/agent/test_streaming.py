@@ -10,7 +10,8 @@ from conformance.vectors.check_rpc_subscribe import commit, copy_store
 from pyconsul_agent.agent.cache import reads as caches
 from pyconsul_agent.agent.cache.health_view import HealthView
 from pyconsul_agent.agent.cache.reads import Cache
-from pyconsul_agent.agent.cache.refresh import REFRESH_WAIT_S, SNAPSHOT_TIMEOUT_S, STREAM_IDLE_S, STREAM_RETRY_S
+from pyconsul_agent.agent.cache.slots import REFRESH_WAIT_S
+from pyconsul_agent.agent.cache.subscriptions import SNAPSHOT_TIMEOUT_S, STREAM_IDLE_S, STREAM_RETRY_S
 from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS
 from pyconsul_agent.client.streaming import NO_GRPC_RETRY_S, StreamingClient
 from pyconsul_agent.errors import DecodeError, NoLeader, NoServers, RPCError
