@@ -2,42 +2,25 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from functools import partial
 from typing import TypeVar
 
 from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
 from pyconsul_agent.agent.checks.initial_status import CheckStatus, Origin, Past, RunningCheck, initial_status
-from pyconsul_agent.agent.checks.remote_alias import run_remote_alias
 from pyconsul_agent.agent.checks.restart_gate import RestartGate
-from pyconsul_agent.agent.checks.runners import (
-    BROKEN_OUTPUT,
-    CheckDependencies,
-    DetachedProbes,
-    ProbeLoop,
-    Result,
-    TTLTimer,
-    alias_result,
-    create_probe,
-    log_status,
-    output_limit,
-    run_alias,
-)
-from pyconsul_agent.agent.checks.saved_statuses import FIRST_RUN_S, SavedStatuses, digest
-from pyconsul_agent.agent.checks.status import CRITICAL, is_first_failure_output
+from pyconsul_agent.agent.checks.runners import CheckDependencies
+from pyconsul_agent.agent.checks.saved_statuses import SavedStatuses, digest
 from pyconsul_agent.agent.mesh.central_config import CentralConfig
+from pyconsul_agent.agent.services.check_runners import CheckRunners
 from pyconsul_agent.agent.services.local import CheckEntry, LocalState, ServiceEntry
 from pyconsul_agent.agent.services.persist import LOCAL, REMOTE, Persistence, SavedService, TTLState
 from pyconsul_agent.agent.services.rollback import Rollbacks, UndoLog
 from pyconsul_agent.agent.services.service_defaults import complete_service as complete_service
 from pyconsul_agent.agent.services.synced_tags import SyncedTags
 from pyconsul_agent.aio.log import Log
-from pyconsul_agent.aio.supervisor import Work
-from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.primitives.record import Record, replace
@@ -64,9 +47,6 @@ REAP_INTERVAL_S = 30.0
 CHECKS_MAX = 16_384
 
 T = TypeVar("T")
-
-FIRST_FAILURE_DELAY_S = 5.0
-"""How long the first output of a failing TTL or alias check is deferred. Consul defers it for minutes."""
 
 
 class InvalidCheck(ValueError):
@@ -119,19 +99,10 @@ class Registry:
         self._dependencies = dependencies
         self._log = log
         self._definitions: dict[str, CheckType] = {}
-        self._runners: dict[str, asyncio.Task[None]] = {}
-        self._detached_probes = DetachedProbes()
-        self._deferral_timers: dict[str, asyncio.TimerHandle] = {}
-        self._ttl_timers: dict[str, TTLTimer] = {}
         self._checks_before_removal: set[str] = set()
         """The TTL checks whose failure the agent's own token may report, because their service is being removed."""
-        self._alias_changed: dict[str, asyncio.Event] = {}
-        self._tasks = TaskOwner(log)
-        self._is_stopped = False
         self._rollbacks = Rollbacks()
         self.exposed = exposed.ExposedChecks(state, self._definitions, expose_ports, log)
-        self._ttl_reports: dict[str, TTLState] = {}
-        """The last report of each TTL check, until it expires."""
         self._unloaded_checks: dict[str, RunningCheck | None] | None = None
         """The checks from before a reload, while that reload lasts."""
         self._is_restarting = False
@@ -139,7 +110,18 @@ class Registry:
         self.saved_statuses = SavedStatuses(state, self._definitions, persistence, dependencies.clock)
         self.restart_gate = RestartGate()
         self.synced_tags = SyncedTags(state, persistence)
-        state.watch(self._wake_aliases)
+        self._runners = CheckRunners(
+            state,
+            self._definitions,
+            dependencies,
+            log,
+            exposed=self.exposed,
+            saved_statuses=self.saved_statuses,
+            restart_gate=self.restart_gate,
+            is_restarting=lambda: self._is_restarting,
+            update_interval_s=settings.update_interval_s,
+            output_bytes_max=settings.output_bytes_max,
+        )
 
     # --- life -------------------------------------------------------------------------------------------------
 
@@ -172,7 +154,7 @@ class Registry:
             return
         overdue_services = set(self._overdue_services())
         for identity, entry in self.state.checks.items():
-            if identity in self._ttl_timers and entry.refused and entry.check.service_id in overdue_services:
+            if identity in self._runners.ttl_timers and entry.refused and entry.check.service_id in overdue_services:
                 self._checks_before_removal.add(identity)
                 self.state.resend_check(identity)
         try:
@@ -183,16 +165,10 @@ class Registry:
 
     async def stop(self) -> None:
         """Stop all runners and prevent new ones, since HTTP requests are still served during shutdown."""
-        was_running, self._is_stopped = not self._is_stopped, True
+        was_running, self._runners.is_stopped = not self._runners.is_stopped, True
         if was_running:
             await self.saved_statuses.write()
-        for identity in list(self._runners):
-            self._stop_runner(identity)
-        self._detached_probes.cancel()
-        for timer in self._deferral_timers.values():
-            timer.cancel()
-        self._deferral_timers.clear()
-        await self._tasks.wait_cancelled()
+        await self._runners.close()
         await self.flush()
 
     async def flush(self) -> None:
@@ -210,7 +186,7 @@ class Registry:
             return
         self._is_restarting = False
         self._excused_s = 0.0
-        for timer in self._ttl_timers.values():
+        for timer in self._runners.ttl_timers.values():
             timer.add_grace(grace_s)
 
     async def run_durably(self, apply_change: Callable[[], T]) -> T:
@@ -315,7 +291,7 @@ class Registry:
         for check in self.state.checks_of(identity):
             self._rollbacks.make_permanent(("check", check.check_id))
             self.saved_statuses.forget(check.check_id)
-            self._stop_runner(check.check_id)
+            self._runners.stop(check.check_id)
             self._persistence.remove_check(check.check_id)
         self._persistence.remove_service(identity)
         sidecar = self.state.service(identity + sidecars.SUFFIX)
@@ -375,10 +351,11 @@ class Registry:
         return RunningCheck(check, row.service_id, self._current_status(row))
 
     def _current_status(self, row: HealthCheck) -> CheckStatus:
-        timer = self._ttl_timers.get(row.check_id)
+        timer = self._runners.ttl_timers.get(row.check_id)
         if timer is None:
             return CheckStatus(row.status, row.output)
-        return CheckStatus(row.status, row.output, timer.age_s, timer.last_output, self._ttl_reports.get(row.check_id))
+        report = self._runners.ttl_reports.get(row.check_id)
+        return CheckStatus(row.status, row.output, timer.age_s, timer.last_output, report)
 
     def _put_check(
         self,
@@ -391,8 +368,8 @@ class Registry:
         persist: bool,
     ) -> None:
         identity = row.check_id
-        self._stop_runner(identity, may_return=True)
-        probe_task = self._detached_probes.take(identity, lambda: digest(check, row) if check else "")
+        self._runners.stop(identity, may_return=True)
+        probe_task = self._runners.detached_probes.take(identity, lambda: digest(check, row) if check else "")
         row = replace(row, status=start.status, output=start.output)
         self.state.add_check(row, token, from_config=from_config, now=self._dependencies.clock.boottime())
         if persist and not from_config:
@@ -414,21 +391,21 @@ class Registry:
             self._definitions[identity] = check
             self.exposed.refresh(row.service_id)
             if probe_task is not None:
-                self._runners[identity] = probe_task
+                self._runners.adopt(identity, probe_task)
             else:
-                self._start_runner(identity, replace(check, check_id=identity), token, start)
+                self._runners.start(identity, replace(check, check_id=identity), token, start)
 
     def remove_check(self, identity: str) -> bool:
         """Remove a check. Return False if the check does not exist."""
         self._rollbacks.make_permanent(("check", identity))
         self.saved_statuses.forget(identity)
-        self._stop_runner(identity)
+        self._runners.stop(identity)
         self._persistence.remove_check(identity)
         return self.state.remove_check(identity)
 
     def update_ttl(self, identity: str, status: str, output: str) -> None:
         """Record an update for a TTL check. Raises NotTTL."""
-        timer = self._ttl_timers.get(identity)
+        timer = self._runners.ttl_timers.get(identity)
         if timer is None:
             raise NotTTL(f"CheckID {quote(identity)} does not have associated TTL")
         stored_output = timer.update(status, output)
@@ -438,11 +415,11 @@ class Registry:
 
     def holding_update(self, identity: str) -> AbstractContextManager[None]:
         """Return the context in which an update of this check waits for its token. See `TTLTimer.holding_update`."""
-        timer = self._ttl_timers.get(identity)
+        timer = self._runners.ttl_timers.get(identity)
         return nullcontext() if timer is None else timer.holding_update()
 
     def _save_report(self, report: TTLState) -> None:
-        self._ttl_reports[report.check_id] = report
+        self._runners.ttl_reports[report.check_id] = report
         self._persistence.save_state(report)
 
     def observed_status(self, identity: str) -> str | None:
@@ -454,9 +431,9 @@ class Registry:
         if identity in self._checks_before_removal and (row := self.state.check(identity)) is not None:
             return row.status
         check = self._definitions.get(identity)
-        if check is not None and self._is_alias(identity) and not check.alias_node:
-            return self._evaluate_alias(check.alias_service, self._is_probe).status
-        return self.state.checks[identity].check.status if self._is_probe(identity) else None
+        if check is not None and self._runners.is_alias(identity) and not check.alias_node:
+            return self._runners.evaluate_alias(check.alias_service, self._runners.is_probe).status
+        return self.state.checks[identity].check.status if self._runners.is_probe(identity) else None
 
     # --- undoing ----------------------------------------------------------------------------------------------
 
@@ -531,8 +508,7 @@ class Registry:
             identity: entry for identity, entry in checks.items() if not self.saved_statuses.is_unconfirmed(identity)
         }
         self._unloaded_checks = {identity: self._running_check(identity) for identity in self._definitions}
-        for identity in list(self._runners):
-            self._stop_runner(identity, may_return=True)
+        self._runners.stop_all(may_return=True)
         for identity in self.state.live_services():
             self.state.remove_service(identity)
         for identity in self.state.live_checks():
@@ -541,7 +517,7 @@ class Registry:
 
     def carry_over(self, previous_state: PreReloadState) -> None:
         """Finish a reload. Unchanged entries need no sync."""
-        self._detached_probes.cancel()
+        self._runners.detached_probes.cancel()
         self.state.carry_over(previous_state.services, previous_state.checks)
         for identity in self._unloaded_checks or ():
             if identity not in self._definitions:
@@ -585,139 +561,3 @@ class Registry:
             except ValueError as error:
                 self._log.warn("Failed to restore check", check=identity, error=str(error))
                 self._persistence.remove_check(identity)
-
-    # --- runners ----------------------------------------------------------------------------------------------
-
-    def _start_runner(self, identity: str, check: CheckType, token: str, start: CheckStatus) -> None:
-        work = self._ttl_runner(identity, check, start) if check.ttl > 0 else self._check_runner(identity, check, token)
-        if not self._is_stopped:
-            self._runners[identity] = self._tasks.keep_running_task(
-                work, "check", name=f"check {identity}", on_keeps_failing=partial(self._fail_broken_check, identity)
-            )
-
-    def _fail_broken_check(self, identity: str) -> None:
-        """Mark a check critical whose task keeps failing. This avoids `_report_result`, where the bug may be."""
-        self.state.note_result(identity, CRITICAL)
-        now = self._dependencies.clock.boottime()
-        self.state.update_check(identity, CRITICAL, BROKEN_OUTPUT, now, defer_output=False)
-
-    def _ttl_runner(self, identity: str, check: CheckType, start: CheckStatus) -> Work:
-        timer = TTLTimer(
-            check,
-            self._report_result,
-            output_bytes_max=output_limit(check, self._settings.output_bytes_max),
-            is_excused=lambda: self._is_restarting,
-            age_s=start.age_s,
-            last_output=start.last_output,
-        )
-        self._ttl_timers[identity] = timer
-        return timer.run
-
-    def _check_runner(self, identity: str, check: CheckType, token: str) -> Work:
-        """Return the function that runs a check other than a TTL check."""
-        if check_kinds(check)[0] is not ALIAS:
-            limit = output_limit(check, self._settings.output_bytes_max)
-            probe = self.exposed.probe(
-                check, lambda routed_check: create_probe(routed_check, self._dependencies, limit)
-            )
-            first_delay_s_max = FIRST_RUN_S if self.saved_statuses.is_unconfirmed(identity) else math.inf
-            probe_loop = ProbeLoop(
-                check, probe, self._report_probe, self._dependencies.random, self._log, first_s_max=first_delay_s_max
-            )
-            return self._held_if_restored(identity, probe_loop.run)
-        if check.alias_node:
-            follow_node = partial(
-                run_remote_alias,
-                check,
-                self._dependencies.caller,
-                self._report_result,
-                datacenter=self.state.node.datacenter,
-                token=lambda: self.state.secret_of(token, from_config=False),
-            )
-            return self._held_if_restored(identity, follow_node)
-        # A local alias reads only this agent's memory, so it has nothing to wait for.
-        change_event = self._alias_changed[identity] = asyncio.Event()
-        evaluate = partial(self._evaluate_alias, check.alias_service, lambda other: not self._is_alias(other))
-        return partial(run_alias, identity, evaluate, change_event, self._report_result)
-
-    def _held_if_restored(self, identity: str, work: Work) -> Work:
-        if self.saved_statuses.is_unconfirmed(identity):
-            return partial(self.restart_gate.run_when_open, work)
-        return work
-
-    def _evaluate_alias(self, service_id: str, is_counted: Callable[[str], bool]) -> Result:
-        checks = [
-            check
-            for check in self.state.live_checks().values()
-            if check.service_id in (service_id, "") and is_counted(check.check_id)
-        ]
-        service_exists = self.state.service(service_id) is not None
-        return alias_result(service_id, service_exists, checks)
-
-    def _is_probe(self, identity: str) -> bool:
-        check = self._definitions.get(identity)
-        return check is not None and check.ttl <= 0 and not self._is_alias(identity)
-
-    def _is_alias(self, identity: str) -> bool:
-        check = self._definitions.get(identity)
-        return check is not None and check_type_name(check) == ALIAS.name
-
-    def _wake_aliases(self, service_id: str) -> None:
-        """Wake the aliases of a service, or all of them if a node check has changed.
-
-        An alias that is a node check thus wakes the others. That ends there, because no alias mirrors another.
-        """
-        for identity, change_event in self._alias_changed.items():
-            check = self._definitions.get(identity)
-            if check is not None and service_id in (check.alias_service, ""):
-                change_event.set()
-
-    def _stop_runner(self, identity: str, *, may_return: bool = False) -> None:
-        check = self._definitions.pop(identity, None)
-        row = self.state.check(identity)
-        if (
-            may_return
-            and check
-            and row
-            and check.interval > 0
-            and check_kinds(check)[0] is not ALIAS
-            and identity in self._runners
-        ):
-            self._detached_probes.put(identity, digest(check, row), self._runners.pop(identity))
-        self._ttl_timers.pop(identity, None)
-        self._ttl_reports.pop(identity, None)
-        self._alias_changed.pop(identity, None)
-        if (timer := self._deferral_timers.pop(identity, None)) is not None:
-            timer.cancel()
-        if (task := self._runners.pop(identity, None)) is not None:
-            task.cancel()
-
-    def _report_probe(self, identity: str, status: str, output: str) -> None:
-        if not self.restart_gate.is_closed:
-            self._report_result(identity, status, output)
-
-    def _report_result(self, identity: str, status: str, output: str) -> None:
-        should_defer = self._settings.update_interval_s > 0 and not self.saved_statuses.is_unconfirmed(identity)
-        check = self._definitions.get(identity)
-        row = self.state.check(identity)
-        is_urgent = row is not None and is_first_failure_output(status, row.output, output)
-        if is_urgent and check and check.interval:  # a crashing task may be gone within seconds
-            should_defer = False
-        self.saved_statuses.confirm(identity)
-        self._ttl_reports.pop(identity, None)  # it has expired, or `update_ttl` is replacing it
-        if row is not None and self.state.note_result(identity, status):
-            log_status(self._log, status, check=identity)
-        now = self._dependencies.clock.boottime()
-        if self.state.update_check(identity, status, output, now, defer_output=should_defer):
-            interval_s = self._settings.update_interval_s
-            delay_s = interval_s / 2 + self._dependencies.random.uniform(0, interval_s)
-            if is_urgent:
-                delay_s = min(delay_s, FIRST_FAILURE_DELAY_S)
-            loop = asyncio.get_running_loop()
-            if (old_timer := self._deferral_timers.pop(identity, None)) is not None:
-                old_timer.cancel()  # the deferred output was already sent with a status change
-            self._deferral_timers[identity] = loop.call_later(delay_s, self._end_deferral, identity)
-
-    def _end_deferral(self, identity: str) -> None:
-        self._deferral_timers.pop(identity, None)
-        self.state.end_deferral(identity)

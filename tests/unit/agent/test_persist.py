@@ -401,7 +401,7 @@ def test_check_with_multiple_types_logs_ignored_types_once(folder, monkeypatch):
             registry.add_check(CheckType(check_id="c", name="c", http="http://h", tcp="h:1", **script))
         assert [pairs for _, _, pairs in log.lines] == [{"check": "c", "runs": "http", "ignored": "tcp script"}]
 
-    monkeypatch.setattr("pyconsul_agent.agent.services.registry.create_probe", lambda *arguments: None)
+    monkeypatch.setattr("pyconsul_agent.agent.services.check_runners.create_probe", lambda *arguments: None)
     run_with_registry(folder, scenario, log=log, scripts_remote=True)
 
 
