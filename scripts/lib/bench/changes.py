@@ -31,11 +31,13 @@ from statistics import median
 from scripts.lib.bench.compare.protocols import EtcdConnection, etcd_watch
 from scripts.lib.bench.compare.stores import Etcd
 from scripts.lib.bench.frame import (
+    DIALS_AT_ONCE,
     HTTP_PORT,
     OURS,
     START_TIMEOUT_S,
     Make,
     Server,
+    allow_connections,
     count,
     fleet,
     makes,
@@ -46,7 +48,6 @@ from scripts.lib.bench.frame import (
 )
 from scripts.lib.bench.kv import SCRIPT, VALUE_BYTES
 from scripts.lib.bench.rounds import alternate, table
-from scripts.lib.bench.watches import DIALS_AT_ONCE, allow_connections
 from tests.support.processes import AgentProcess
 from tests.support.programs import Missing
 

@@ -23,9 +23,8 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from scripts.lib.bench.frame import OURS, Make, Server, count, fleet, parser, until
+from scripts.lib.bench.frame import OURS, Make, Server, allow_connections, count, fleet, parser, until
 from scripts.lib.bench.stalls import CONFIG, LIMIT_S
-from scripts.lib.bench.watches import allow_connections
 from tests.support.processes import HTTP_PORT, ROOT
 
 KEY_BYTES, TREE_KEYS, TREE_VALUE_BYTES, INSTANCES = 250_000, 500, 500, 100

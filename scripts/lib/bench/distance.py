@@ -18,6 +18,7 @@ import random
 import selectors
 import socket
 import statistics
+import struct
 import sys
 import tempfile
 import time
@@ -28,10 +29,21 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from scripts.lib.bench.frame import HTTP_PORT, OURS, Fleet, Make, Server, makes, parser, spread
-from scripts.lib.bench.visibility import DNS_PORT, REPLY_S, visible_after
+from scripts.lib.bench.frame import (
+    DNS_GIVE_UP_S,
+    DNS_PAUSE_S,
+    DNS_REPLY_S,
+    OURS,
+    Fleet,
+    Make,
+    Server,
+    makes,
+    parser,
+    spread,
+)
 from scripts.lib.torture import inside
 from scripts.lib.torture.net import SUBNET, Net, Slowness
+from tests.support.processes import DNS_PORT, HTTP_PORT
 
 SERVERS = 3
 SAMPLES = 9
@@ -68,10 +80,38 @@ def read_response(connection: http.client.HTTPConnection) -> http.client.HTTPRes
     return response
 
 
+def question(number: int, name: str) -> bytes:
+    """Build a DNS query for a service's addresses."""
+    labels = b"".join(bytes([len(label)]) + label.encode() for label in f"{name}.service.consul".split("."))
+    return struct.pack(">HHHHHH", number, 0x0100, 1, 0, 0, 0) + labels + b"\0" + struct.pack(">HH", 1, 1)
+
+
+def visible_after(register: http.client.HTTPConnection, sock: socket.socket, name: str) -> float:
+    """Register a service and return the seconds until it resolves in DNS. Raises TimeoutError."""
+    body = json.dumps({"Name": name, "Port": 80})
+    started_at = time.perf_counter()
+    register.request("PUT", "/v1/agent/service/register", body)
+    answer = register.getresponse()
+    answer.read()
+    assert answer.status == 200, answer.status
+    number = 0
+    while time.perf_counter() - started_at < DNS_GIVE_UP_S:
+        number += 1
+        sock.send(question(number, name))
+        try:
+            reply = sock.recv(4096)
+        except TimeoutError:
+            continue
+        if struct.unpack_from(">H", reply)[0] == number and struct.unpack_from(">H", reply, 6)[0] > 0:
+            return time.perf_counter() - started_at
+        time.sleep(DNS_PAUSE_S)
+    raise TimeoutError(f"{name} did not appear")
+
+
 def dns_times(leader: Server, follower: Server) -> list[float]:
     times = []
     with connect(leader) as connection, socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(REPLY_S)
+        sock.settimeout(DNS_REPLY_S)
         sock.connect((follower.address, DNS_PORT))
         for _ in range(SAMPLES):
             time.sleep(random.uniform(*SETTLE_S))

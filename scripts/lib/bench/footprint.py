@@ -13,10 +13,21 @@ import asyncio
 import time
 from collections.abc import Sequence
 
-from scripts.lib.bench.frame import CONSUL, OURS, Server, count, fleet, makes, parser, private_mib
+from scripts.lib.bench.frame import (
+    CONSUL,
+    DIALS_AT_ONCE,
+    OURS,
+    Server,
+    allow_connections,
+    count,
+    fleet,
+    makes,
+    parser,
+    private_mib,
+)
 from scripts.lib.bench.rounds import table
-from scripts.lib.bench.watches import allow_connections, dial
 from scripts.lib.bench.ways import CLIENT, FOLLOWER, LEADER, datacenters
+from tests.support.processes import HTTP_PORT
 
 KEYS = [f"watch/{number}" for number in range(100)]
 FORWARDED_MAX = 4000
@@ -24,6 +35,56 @@ FORWARDED_MAX = 4000
 TOLERANCE = 1.02
 REST_S, REST_CPU_S, REST_TIMEOUT_S = 0.5, 0.025, 60.0
 """All reads are assumed to be blocked once the agents use less than REST_CPU_S of CPU time in REST_S seconds."""
+
+
+class Watch(asyncio.Protocol):
+    """A blocking query that is repeated with the new index after each response."""
+
+    def __init__(self, host: str, key: str, index: int) -> None:
+        self._request_template = f"GET /v1/kv/{key}?index=%d&wait=600s HTTP/1.1\r\nHost: {host}\r\n\r\n"
+        self.key, self.index = key, index
+        self.woken_at = 0.0
+        self.transport: asyncio.Transport | None = None
+        self._seen = b""
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+        self.ask()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether the watch is connected and has not received a response yet."""
+        return not (self._seen or self.woken_at or self.transport is None or self.transport.is_closing())
+
+    def ask(self) -> None:
+        """Send a query that blocks until there is a change after the last index seen."""
+        assert self.transport is not None
+        self._seen = b""
+        self.transport.write((self._request_template % self.index).encode())
+
+    def data_received(self, data: bytes) -> None:
+        self._seen += data
+        head, end, body = self._seen.partition(b"\r\n\r\n")
+        if not end or not body.endswith(b"]"):
+            return
+        self.woken_at = time.perf_counter()
+        line = next(line for line in head.split(b"\r\n") if line.lower().startswith(b"x-consul-index:"))
+        self.index = int(line.partition(b":")[2])
+        self.ask()
+
+
+async def dial(server: Server, wanted: list[tuple[str, int]]) -> list[Watch]:
+    """Open a connection with a blocking query for each (key, index)."""
+    loop = asyncio.get_running_loop()
+    watchers: list[Watch] = []
+    for begin in range(0, len(wanted), DIALS_AT_ONCE):
+        part = [Watch(server.address, *query) for query in wanted[begin : begin + DIALS_AT_ONCE]]
+        await asyncio.gather(
+            *(loop.create_connection(lambda watcher=watcher: watcher, server.address, HTTP_PORT) for watcher in part)
+        )
+        watchers += part
+    return watchers
 
 
 def fill(server: Server) -> None:

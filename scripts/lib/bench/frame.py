@@ -14,6 +14,7 @@ import contextlib
 import itertools
 import json
 import os
+import resource
 import shutil
 import signal
 import statistics
@@ -37,6 +38,9 @@ START_TIMEOUT_S = 30.0
 OURS, CONSUL = "ours", "consul"
 PER_TXN = 64
 """The maximum number of operations in a transaction."""
+DIALS_AT_ONCE = 100
+DNS_PAUSE_S, DNS_REPLY_S, DNS_GIVE_UP_S = 0.001, 0.5, 10.0
+"""When polling DNS for a change: the pause between queries, and the timeouts for one reply and for the change."""
 
 T = TypeVar("T")
 
@@ -257,10 +261,6 @@ class Fleet:
         until(lambda: leader_of(agent) != "", START_TIMEOUT_S, f"{make.label}: the client agent sees no leader")
         return agent
 
-    def restart(self, server: Server) -> Server:
-        """Restart a stopped single server with its existing data."""
-        return self._launch(server.make, server.name, server.address, ["-bootstrap"])
-
     def _launch(self, make: Make, name: str, address: str, flags: Sequence[str], *, server: bool = True) -> Server:
         fixed_flags = ["-disable-host-node-id", f"-hcl=performance{{raft_multiplier={self._multiplier}}}"]
         fixed_flags.append("-hcl=disable_update_check=true")
@@ -434,6 +434,15 @@ def spread(values: Sequence[float]) -> str:
     if not values:
         return "-"
     return f"{statistics.median(values):.2f} ({min(values):.2f}-{max(values):.2f})"
+
+
+def allow_connections(count: int) -> None:
+    """Raise the open file limit so that this process and its agents can open `count` connections, or exit."""
+    _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+    required_files = count + 2000
+    if hard_limit != resource.RLIM_INFINITY and hard_limit < required_files:
+        sys.exit(f"bench: needs {required_files} open files, the limit is {hard_limit}")
+    resource.setrlimit(resource.RLIMIT_NOFILE, (required_files, hard_limit))
 
 
 def need_wrk() -> None:

@@ -30,8 +30,24 @@ from typing import Any
 
 from dnslib import DNSRecord
 
-from scripts.lib.bench.frame import CONSUL, OURS, Busy, Fleet, Make, Server, count, fleet, makes, parser, spread, until
-from scripts.lib.bench.visibility import DNS_PORT, GIVE_UP_S, PAUSE_S, REPLY_S
+from scripts.lib.bench.frame import (
+    CONSUL,
+    DNS_GIVE_UP_S,
+    DNS_PAUSE_S,
+    DNS_REPLY_S,
+    OURS,
+    Busy,
+    Fleet,
+    Make,
+    Server,
+    count,
+    fleet,
+    makes,
+    parser,
+    spread,
+    until,
+)
+from tests.support.processes import DNS_PORT
 
 PEER = "other"
 """Each cluster's name for the other one."""
@@ -174,7 +190,7 @@ def latencies_s(exporter: Server, importer: Server, changes: int) -> list[float]
     """Change a service's address repeatedly. Return the seconds until the peer's DNS had each. Raises TimeoutError."""
     latencies = []
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-        sock.settimeout(REPLY_S)
+        sock.settimeout(DNS_REPLY_S)
         sock.connect((importer.address, DNS_PORT))
         for number in range(changes + 1):
             address = f"198.51.100.{number % 250 + 1}"
@@ -183,9 +199,9 @@ def latencies_s(exporter: Server, importer: Server, changes: int) -> list[float]
             started_at = time.monotonic()
             call(exporter, "PUT /v1/catalog/register", {"Node": "host-0", "Address": "192.0.2.1", "Service": service})
             while address not in resolved(sock):
-                if time.monotonic() - started_at > GIVE_UP_S:
-                    raise TimeoutError(f"a change has not reached the peer's DNS within {GIVE_UP_S:g} s")
-                time.sleep(PAUSE_S)
+                if time.monotonic() - started_at > DNS_GIVE_UP_S:
+                    raise TimeoutError(f"a change has not reached the peer's DNS within {DNS_GIVE_UP_S:g} s")
+                time.sleep(DNS_PAUSE_S)
             latencies.append(time.monotonic() - started_at)
     return latencies[1:]  # the first one warms up
 

@@ -15,23 +15,97 @@ from __future__ import annotations
 import socket
 import ssl
 import statistics
+import struct
 import tempfile
+import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
-from pyconsul_agent.wire import msgpack
+from pyconsul_agent.wire import msgpack, netrpc
+from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
 from scripts.lib.bench.frame import OURS, Fleet, Make, Server, fleet, makes, need_wrk, parser, spread, wrk
 from scripts.lib.bench.kv import SCRIPT as WRITES
-from scripts.lib.bench.rpc import Calls, times
 from tests.support.certificates import ServerFiles
+from tests.support.processes import SERVER_PORT
 
 HTTP_PORT, HTTPS_PORT = 8500, 8501
 IDLE_CONNECTIONS, FIRST_CONNECTIONS = 170, 20
 """Consul accepts 200 connections per address. The first few cause one-time memory growth and are not counted."""
 CALL_MAX, READ_MIN, WRITE_MIN, IDLE_KIB_MAX = 1.3, 0.8, 0.85, 24.0
 REQUEST = b"GET /v1/kv/bench?raw HTTP/1.1\r\nHost: x\r\n\r\n"
+FRAME = struct.Struct(">BBHLL")
+DATA, WINDOW, PING = 0, 1, 2
+SYN, ACK, GONE = 1, 2, 4 | 8
+WINDOW_BYTES = 64 * 1024
+"""A window update is sent after this many bytes. The peer may send four times as much."""
+
+
+class Calls:
+    """A minimal yamux client with one stream to a server port, for a single caller."""
+
+    def __init__(self, address: str, tls: ssl.SSLContext | None = None) -> None:
+        self._socket = socket.create_connection((address, SERVER_PORT), 10)
+        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if tls is not None:
+            self._socket.sendall(bytes([FirstByte.TLS]))
+            self._socket = tls.wrap_socket(self._socket)
+        self._socket.sendall(bytes([FirstByte.YAMUX]) + FRAME.pack(0, WINDOW, SYN, 1, 0))
+        self._reader = MessageReader(ResponseHeader)
+        self._buffer = bytearray()
+        self._unread = 0
+        self._seq = 0
+
+    def call(self, method: str, body: bytes) -> bytes:
+        """Make one call and return the reply. Raises RuntimeError with the server's error."""
+        self._seq += 1
+        request = netrpc.encode_request(self._seq, method, body)
+        self._socket.sendall(FRAME.pack(0, DATA, 0, 1, len(request)) + request)
+        while (answer := self._reader.next()) is None:
+            self._take()
+        header, reply = answer
+        if header.error or header.seq != self._seq:
+            raise RuntimeError(f"{method}: {header}")
+        return reply
+
+    def _take(self) -> None:
+        data = self._socket.recv(65536)
+        if not data:
+            raise ConnectionError("the server closed the connection")
+        self._buffer += data
+        while len(self._buffer) >= FRAME.size:
+            _, kind, flags, number, length = FRAME.unpack_from(self._buffer)
+            if kind == DATA:
+                if len(self._buffer) < FRAME.size + length:
+                    return
+                self._reader.feed(bytes(self._buffer[FRAME.size : FRAME.size + length]))
+                self._unread += length
+                del self._buffer[:length]
+            elif kind == PING and flags & SYN:
+                self._socket.sendall(FRAME.pack(0, PING, ACK, 0, length))
+            if flags & GONE and number:
+                raise ConnectionError("the server closed the stream")
+            del self._buffer[: FRAME.size]
+        if self._unread >= WINDOW_BYTES:
+            self._socket.sendall(FRAME.pack(0, WINDOW, 0, 1, self._unread))
+            self._unread = 0
+
+    def close(self) -> None:
+        """Close the connection."""
+        self._socket.close()
+
+
+def median_s(call: Callable[[], object], count: int) -> float:
+    """Return the median duration of `count` sequential calls, after a warm-up with a tenth as many."""
+    for _ in range(count // 10):
+        call()
+    durations: list[float] = []
+    for _ in range(count):
+        started_at = time.perf_counter()
+        call()
+        durations.append(time.perf_counter() - started_at)
+    return statistics.median_high(durations)
 
 
 def context_of(files: ServerFiles) -> ssl.SSLContext:
@@ -104,7 +178,7 @@ def call_s(server: Server, context: ssl.SSLContext | None, count: int) -> float:
     """Return the median duration of a call on the server port."""
     calls, body = Calls(server.address, context), msgpack.encode(Empty())
     try:
-        return times(lambda: calls.call(STATUS_PING.name, body), count, [server]).part(50)
+        return median_s(lambda: calls.call(STATUS_PING.name, body), count)
     finally:
         calls.close()
 
