@@ -19,9 +19,9 @@ import pytest
 
 from pyconsul_agent.agent.cloud.discovery import aws_addresses
 from pyconsul_agent.env.real_process import RealProcess
+from scripts.lib.host.environments import environment
 from tests.support.agents import Agent, member_status
 from tests.support.cloud import aws_environment
-from tests.support.environments import environment
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import wait_for
 

@@ -18,8 +18,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.downloads import run_download
-from tests.support.environments import newest
+from scripts.lib.host.downloads import run_download
+from scripts.lib.host.environments import newest
 from tests.support.processes import ROOT
 from tests.support.programs import program
 from tests.support.tiers import in_full

@@ -9,11 +9,12 @@ from typing import Any
 
 import pytest
 
-from conformance.dns.query import send_query
 from conformance.mixed.steps import alive, with_datacenter
+from scripts.lib.example.dig import send_query
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.agents import Agent, Answer, Start, leader_known
 from tests.support.processes import DNS_PORT, OURS, SERVER_PORT
-from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
+from tests.support.waiting import wait_for, wait_for_value
 
 pytestmark = [pytest.mark.process, pytest.mark.gate]
 

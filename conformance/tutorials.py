@@ -21,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from tests.support.network import online
+from scripts.lib.host.network import online
 from tests.support.processes import ROOT
 
 PAGES = (

@@ -34,7 +34,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
-      - run: scripts/test -m "docker and gate and not long" conformance/containers conformance/example
+      - run: scripts/test -m "docker and gate and not long" conformance/containers conformance/test_example.py
 
   platforms:
     runs-on: ${{ matrix.os }}

@@ -11,8 +11,8 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from pyconsul_agent import ConsulError, sync
+from scripts.lib.host.environments import environment
 from tests.support.agents import Agent, Start
-from tests.support.environments import environment
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import PATIENCE_S, wait_for
 

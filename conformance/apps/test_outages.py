@@ -14,8 +14,9 @@ from typing import NamedTuple
 import pytest
 
 from conformance.apps.bad_days import Site
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.processes import call
-from tests.support.waiting import PATIENCE_S, SLOWNESS, wait_for
+from tests.support.waiting import PATIENCE_S, wait_for
 
 pytestmark = pytest.mark.long
 

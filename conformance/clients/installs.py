@@ -12,8 +12,8 @@ import shutil
 import threading
 from pathlib import Path
 
-from tests.support.downloads import run_download
-from tests.support.environments import NoEnvironment, environment
+from scripts.lib.host.downloads import run_download
+from scripts.lib.host.environments import NoEnvironment, environment
 from tests.support.programs import Missing, call, ensure_installed, program
 
 HERE = Path(__file__).resolve().parent

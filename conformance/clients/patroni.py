@@ -22,11 +22,12 @@ from pathlib import Path
 from typing import Any
 
 from conformance.clients.scenario import Scenario
-from conformance.dns.query import send_query
+from scripts.lib.example.dig import send_query
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.agents import Agent
 from tests.support.processes import DNS_PORT, HTTP_PORT
 from tests.support.programs import Missing, program
-from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
+from tests.support.waiting import wait_for, wait_for_value
 
 ADDRESS = "127.0.21.5"
 POSTGRES_PORT, REST_PORT = 5500, 8100

@@ -18,9 +18,10 @@ from functools import partial
 import pytest
 
 from conformance.containers.engine import docker
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.docker_cleanup import COMPOSE_PROJECT, remove_test_objects
 from tests.support.processes import ROOT
-from tests.support.waiting import SLOWNESS, wait_for, wait_for_value
+from tests.support.waiting import wait_for, wait_for_value
 
 pytestmark = [pytest.mark.docker, pytest.mark.usefixtures("image")]
 

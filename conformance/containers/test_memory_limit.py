@@ -16,7 +16,8 @@ from conformance.clients.installs import conda_programs
 from conformance.containers.engine import Containers
 from conformance.containers.load import HTTP_PORT, ask
 from conformance.containers.vaults import Vaults
-from tests.support.waiting import SLOWNESS, wait_for
+from scripts.lib.host.speed import SLOWNESS
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.docker, pytest.mark.long]
 

@@ -7,8 +7,8 @@ import subprocess
 import pytest
 
 from conformance.containers.engine import docker
+from scripts.lib.host.environments import environment
 from tests.support import images
-from tests.support.environments import environment
 from tests.support.processes import ROOT
 from tests.support.waiting import wait_for
 

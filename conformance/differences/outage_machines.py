@@ -15,8 +15,8 @@ from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.sim.cluster import DATA_DIR, Cluster
 from pyconsul_agent.sim.env import make_env
 from pyconsul_agent.sim.world import World
+from scripts.lib.host.network import go_offline
 from tests.support import programs
-from tests.support.network import go_offline
 from tests.support.processes import AgentProcess, words_of
 from tests.support.waiting import eventually
 

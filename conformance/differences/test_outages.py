@@ -15,13 +15,14 @@ from conformance.differences.heartbeats import TTL_S, reporting_instances
 from conformance.differences.outage_machines import EnrolledMachines, RealMachines, SimulatedMachines
 from conformance.differences.outages import CLIENT, EVENTS, REMOTE_SERVER, SERVERS, STEADY_SERVER, Scenario, table
 from pyconsul_agent.sim.world import World
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.addresses import claimed_net, worker_ip
 from tests.support.processes import OURS
 from tests.support.programs import Missing
 from tests.support.simulated_certificates import seeded_keys, simulated_dates
 from tests.support.slow_replay import slow_replay
 from tests.support.tiers import seed_params
-from tests.support.waiting import SLOWNESS, eventually
+from tests.support.waiting import eventually
 
 AGENTS = (STEADY_SERVER, CLIENT, REMOTE_SERVER)
 UNPLANNED = ("crashes", "pauses")

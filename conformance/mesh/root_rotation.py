@@ -12,8 +12,9 @@ from pyconsul_agent import Consul, Limits
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.proxy.running import Proxy, registered_config
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.mesh import PATIENCE_S, ROTATION, can_echo, log_into, serve_application
-from tests.support.waiting import SLOWNESS, eventually
+from tests.support.waiting import eventually
 
 CALLERS = 4
 WATCHES = 4

@@ -21,9 +21,10 @@ from conformance.mixed import dns as mixed_dns
 from conformance.mixed import steps
 from conformance.mixed.api import CLIENT, Client
 from conformance.mixed.steps import is_voter, raft_ids
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.agents import Agent, Program, cluster, serf_health
 from tests.support.processes import OURS
-from tests.support.waiting import SLOWNESS, holds_within, wait_for
+from tests.support.waiting import holds_within, wait_for
 
 NO_CONNECT = "-hcl=connect { enabled = false }"
 REST_S = 30.0

@@ -11,9 +11,10 @@ import time
 import pytest
 
 from pyconsul_agent.wire import dns
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.agents import leader_known, member_status, serf_health
 from tests.support.processes import OURS
-from tests.support.waiting import PATIENCE_S, SLOWNESS, wait_for
+from tests.support.waiting import PATIENCE_S, wait_for
 
 pytestmark = pytest.mark.long
 SILENT_LEADER_S = 1.5

@@ -17,8 +17,8 @@ from typing import Any
 
 import pytest
 
-from conformance.dns.query import send_query
 from conformance.mixed.moving import GUIDE, MANAGEMENT_TOKEN, api
+from scripts.lib.example.dig import send_query
 from tests.support.agents import Agent, Program, Start
 from tests.support.certificates import ServerFiles
 from tests.support.processes import OURS, ROOT

@@ -18,7 +18,7 @@ from pathlib import Path
 from conformance.recorder import acl_scenarios, cli_scenarios, dns_scenarios, http_scenarios
 from conformance.recorder.recording import CannotRecord, Recording
 from conformance.recordings import GOLDEN, RECORDED_VERSION
-from tests.support.network import go_offline
+from scripts.lib.host.network import go_offline
 
 KINDS = {"http": http_scenarios, "dns": dns_scenarios, "cli": cli_scenarios, "acl": acl_scenarios}
 VERSION_TIMEOUT_S = 60

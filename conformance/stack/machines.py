@@ -16,7 +16,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from tests.support import network
+from scripts.lib.host import network
 from tests.support.processes import HTTP_PORT, OURS, ROOT, Reply, call
 from tests.support.programs import Missing, program
 from tests.support.waiting import wait_for

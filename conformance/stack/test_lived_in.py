@@ -8,7 +8,8 @@ import pytest
 
 from conformance.stack.recipes import complete_recipe
 from conformance.stack.transcripts import complete_transcript
-from tests.support.waiting import SLOWNESS, wait_for
+from scripts.lib.host.speed import SLOWNESS
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 

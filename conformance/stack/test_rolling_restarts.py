@@ -9,7 +9,8 @@ import pytest
 from conformance.clients.installs import go_program
 from conformance.differences.outages import CLIENT, SERVERS, Scenario, Site
 from pyconsul_agent.env.real_net import RealNet
-from tests.support.waiting import SLOWNESS, wait_for
+from scripts.lib.host.speed import SLOWNESS
+from tests.support.waiting import wait_for
 
 ROUNDS = 5
 

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from pyconsul_agent.env.embedded.loopback import can_listen_on
-from tests.support.environments import NoEnvironment, environment
+from scripts.lib.host.environments import NoEnvironment, environment
 
 ROOT = Path(__file__).resolve().parents[2]
 ENDING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
@@ -131,7 +131,7 @@ class SecondSite:
 
     def connect(self, host: str, port: int) -> None:
         """Peer the site with the cluster at this HTTP address, and wait for the imports. Raises AssertionError."""
-        from conformance.example.backend import http, until
+        from scripts.lib.example.backend import http, until
 
         def send(address: tuple[str, int], line: str, body: object):
             method, path = line.split()
@@ -241,7 +241,7 @@ def demonstrate(
     site: SecondSite | None = None,
 ) -> int:
     """Start all agents, wait for Ctrl-C, then make them leave in order."""
-    from conformance.example.backend import http, until
+    from scripts.lib.example.backend import http, until
 
     def secured(name: str) -> list[str]:
         security = tls or enrollment
@@ -303,7 +303,7 @@ def demonstrate(
 
 def demonstrate_wan(cluster, screen: Screen) -> int:
     """Start two datacenters, wait for Ctrl-C, then stop all agents."""
-    from conformance.example.backend import http, until
+    from scripts.lib.example.backend import http, until
 
     screen.show("cluster", "starting two datacenters of three servers, and waiting for their leaders ...")
     try:
@@ -371,11 +371,11 @@ def main(usage: str) -> int:
     parser.add_argument("--no-build", action="store_true")
     options = parser.parse_args()
 
-    from conformance.example.backend import Missing, Ports
-    from conformance.example.docker import Docker
-    from conformance.example.loopback import Loopback, require_free
-    from conformance.example.probe import Report
-    from conformance.example.walk import Walk
+    from scripts.lib.example.backend import Missing, Ports
+    from scripts.lib.example.docker import Docker
+    from scripts.lib.example.loopback import Loopback, require_free
+    from scripts.lib.example.probe import Report
+    from scripts.lib.example.walk import Walk
 
     interrupt_on_signals()
     ports, screen, tls = Ports.from_base(options.port_base), Screen(verbose=options.verbose), None

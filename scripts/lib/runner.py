@@ -11,8 +11,8 @@ from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
+from scripts.lib.host.environments import STAMP, NoEnvironment, environment, fingerprint, newest
 from scripts.lib.stages import Stage, stages
-from tests.support.environments import STAMP, NoEnvironment, environment, fingerprint, newest
 
 ROOT = Path(__file__).resolve().parents[2]
 VENV = ROOT / ".venv"

@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.support import network
-from tests.support.interpreter import SUPPORTED
+from scripts.lib.host import network
+from scripts.lib.host.interpreter import SUPPORTED
 
 PROCESSORS = os.cpu_count() or 1
 HANGING = ("-o", "faulthandler_timeout=1200", "-o", "faulthandler_exit_on_timeout=true")

@@ -13,7 +13,7 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from tests.support.network import go_offline
+from scripts.lib.host.network import go_offline
 from tests.support.processes import ROOT
 from tests.support.programs import Missing, call, ensure_installed, program
 from tests.support.releases import PREVIOUS_RELEASE, RELEASES

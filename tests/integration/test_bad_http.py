@@ -12,11 +12,12 @@ import time
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.integration.bad_input_support import RSS_GROWTH_MAX
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import dial, send
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.process, pytest.mark.gate]
 

@@ -11,11 +11,12 @@ import zlib
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.integration.bad_input_support import LZW_BOMB_INNER, RSS_GROWTH_MAX, lzw_bomb
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.sockets import answer_to, dial, send, until_closed
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 

@@ -14,8 +14,9 @@ from pathlib import Path
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.addresses import worker_ip
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.process
 ROOT = Path(__file__).resolve().parents[2]

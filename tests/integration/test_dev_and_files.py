@@ -9,10 +9,11 @@ import socket
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.file_locks import is_locked
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.process, pytest.mark.gate]
 IP = worker_ip("127.0.2.41")

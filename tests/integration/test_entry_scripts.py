@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
 from tests.support.programs import program
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.process, needs_proc]
 

@@ -12,11 +12,12 @@ import time
 
 import pytest
 
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
 from tests.support.certificates import Authority
 from tests.support.platforms import needs_proc
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.process, needs_proc]
 

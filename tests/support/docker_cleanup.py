@@ -23,7 +23,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.programs import Missing, cache, call, program
+from scripts.lib.host.downloads import cache
+from tests.support.programs import Missing, call, program
 
 LABEL = "pyconsul.test"
 COMPOSE_PROJECT = "pyconsul-test-suite"

@@ -8,7 +8,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.support.downloads import run_download
+from scripts.lib.host.downloads import run_download
 from tests.support.processes import ROOT
 from tests.support.programs import call
 

@@ -20,7 +20,8 @@ from pyconsul_agent import pytest_plugin  # noqa: E402
 from pyconsul_agent.embed import instance  # noqa: E402
 from pyconsul_agent.env.gc_pause import pause_gc  # noqa: E402
 from pyconsul_agent.version import PRESENT_VERSION_VARIABLE  # noqa: E402
-from tests.support import images, network, programs  # noqa: E402
+from scripts.lib.host import network  # noqa: E402
+from tests.support import images, programs  # noqa: E402
 from tests.support.addresses import claimed_net  # noqa: E402
 from tests.support.agents import Agent, Program, cluster  # noqa: E402
 from tests.support.docker_cleanup import exclusive_engine  # noqa: E402

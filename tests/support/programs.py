@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from tests.support.downloads import run_download
+from scripts.lib.host.downloads import cache, run_download
 
 CONSULS = {"1.10.11": "CONSUL_110", "1.16.4": "CONSUL_116"}
 """The environment variables that point to the Consul binaries for the long test tier."""
@@ -20,11 +20,6 @@ DOWNLOAD_TIMEOUT_S = 900
 
 class Missing(Exception):
     """A required program is not available. The message gives the reason."""
-
-
-def cache() -> Path:
-    """Return the download cache directory, which can be deleted at any time."""
-    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyconsul"
 
 
 def call(*command: str | Path, cwd: Path | None = None) -> str:

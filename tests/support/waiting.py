@@ -10,7 +10,6 @@ import asyncio
 import http.client
 import inspect
 import linecache
-import os
 import time
 from collections.abc import Callable
 from functools import partial
@@ -23,8 +22,6 @@ Errors = tuple[type[Exception], ...]
 
 PATIENCE_S = 90.0
 """The default timeout. It is long because missed gossip is repaired only once a minute."""
-SLOWNESS = float(os.environ.get("PYCONSUL_TEST_SLOWNESS", "1"))
-"""The multiplier for every real-time limit that a test asserts. Use 1 on an idle machine."""
 PAUSE_S_MIN, PAUSE_S_MAX = 0.02, 0.2
 NOT_YET = (OSError, http.client.HTTPException, ValueError, LookupError)
 """The exceptions that a poll may raise while the polled process is not ready yet."""

@@ -16,7 +16,7 @@ import pytest
 from pyconsul_agent import Consul, LockLost, NoLeader, sync
 from pyconsul_agent.api.locking import releases
 from pyconsul_agent.api.locking.contention import DELAY_S_MAX, ContentionBackoff
-from tests.support.environments import newest
+from scripts.lib.host.environments import newest
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]

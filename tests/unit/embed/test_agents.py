@@ -22,8 +22,8 @@ import pyconsul_agent
 from pyconsul_agent import Agent, Cluster, ConsulError, sync
 from pyconsul_agent.env.embedded.loopback import pick_free_address
 from pyconsul_agent.errors import ConfigError
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.platforms import needs_loopback_addresses
-from tests.support.waiting import SLOWNESS
 
 
 @pytest.fixture(autouse=True)

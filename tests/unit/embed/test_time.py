@@ -12,9 +12,9 @@ import pytest
 
 from pyconsul_agent import Agent, Cluster, ConsulError
 from pyconsul_agent.env.embedded.loop_thread import FastForwardLoop
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.loops import run_async
 from tests.support.platforms import needs_loopback_addresses
-from tests.support.waiting import SLOWNESS
 
 HOST = "127.0.0.1"
 

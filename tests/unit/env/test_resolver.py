@@ -12,8 +12,9 @@ from pyconsul_agent.env.base import open_stream, serve_streams
 from pyconsul_agent.env.real_net import RealNet
 from pyconsul_agent.env.resolver import RealResolver
 from pyconsul_agent.errors import DialError, NetError
+from scripts.lib.host.speed import SLOWNESS
 from tests.support.loops import run_async
-from tests.support.waiting import SLOWNESS, wait_for
+from tests.support.waiting import wait_for
 
 both_loops = pytest.mark.parametrize("uvloop", [False, True], ids=["asyncio", "uvloop"])
 

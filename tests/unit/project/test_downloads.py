@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support import downloads
-from tests.support.environments import environment
+from scripts.lib.host import downloads
+from scripts.lib.host.environments import environment
 from tests.support.processes import ROOT
 
 

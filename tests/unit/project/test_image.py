@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from conformance.example.backend import IMAGE_CONFIG
+from scripts.lib.example.backend import IMAGE_CONFIG
 from tests.support.docker_engine import fake_engine
 from tests.support.loops import run_async
 

@@ -12,8 +12,8 @@ import pytest
 import yaml
 
 from scripts.lib import runner
+from scripts.lib.host import environments, interpreter
 from scripts.lib.stages import Command, Stage
-from tests.support import environments, interpreter
 from tests.support.processes import ROOT
 
 PASSED_CASE = '<testcase name="a"/>'
@@ -150,7 +150,7 @@ def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
     assert (done.returncode, done.stdout) == (0, f"3.12 runs {script} --help\n")
 
 
-@pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "tests/support/interpreter.py"])
+@pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "scripts/lib/host/interpreter.py"])
 def test_launchers_parse_on_python_3_6(path):
     source = (ROOT / path).read_text()
     ast.parse(source, feature_version=(3, 6))

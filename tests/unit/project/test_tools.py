@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.support.environments import environment, newest
-from tests.support.network import online
+from scripts.lib.host.environments import environment, newest
+from scripts.lib.host.network import online
 from tests.support.processes import ROOT
 
 NEXT_TO_ASYNCIO = (

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from conformance.example.backend import CLASSIC, Missing, Ports, Row, Stopped
+from scripts.lib.example.backend import CLASSIC, Missing, Ports, Row, Stopped
 
 LABEL = "pyconsul.example"
 IP = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}"

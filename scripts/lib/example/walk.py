@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import re
 
-from conformance.example import console as p
-from conformance.example.backend import PATIENCE_S, http
-from conformance.example.leader_stop import stop_the_leader
-from conformance.example.probe import CLIENT, KEY, SERVERS, VALUE, Probe
+from scripts.lib.example import console as p
+from scripts.lib.example.backend import PATIENCE_S, http
+from scripts.lib.example.leader_stop import stop_the_leader
+from scripts.lib.example.probe import CLIENT, KEY, SERVERS, VALUE, Probe
 
 
 class Walk(Probe):

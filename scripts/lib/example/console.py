@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 
-from conformance.example.backend import Ports
+from scripts.lib.example.backend import Ports
 
 TS = r"\d{4}/\d\d/\d\d \d\d:\d\d:\d\d"
 IP = r"\d+\.\d+\.\d+\.\d+"

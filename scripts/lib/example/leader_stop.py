@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from conformance.example import console as p
-from conformance.example.backend import http
-from conformance.example.probe import CLIENT, SERVERS, Probe
+from scripts.lib.example import console as p
+from scripts.lib.example.backend import http
+from scripts.lib.example.probe import CLIENT, SERVERS, Probe
 
 
 def stop_the_leader(walk: Probe, signal: str) -> None:

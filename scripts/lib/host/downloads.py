@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from tests.support.network import online
+from scripts.lib.host.network import online
 
 NO_DOWNLOAD = re.compile(
     r"Could not find a version|No matching distribution|Read timed out|(?:Failed|Unable) to fetch|Couldn't download"
@@ -21,6 +22,11 @@ NO_DOWNLOAD = re.compile(
 """Matches the errors that pip, apt, debootstrap, npm, Maven, micromamba and Go print for an unreachable registry."""
 PAUSES_S = (3.0, 15.0)
 """The pauses before the second and third attempts."""
+
+
+def cache() -> Path:
+    """Return the download cache directory, which can be deleted at any time."""
+    return Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "pyconsul"
 
 
 def run_download(command: Sequence[str | Path], **options: Any) -> subprocess.CompletedProcess[str]:

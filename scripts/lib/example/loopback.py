@@ -16,8 +16,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO
 
-from conformance.example.backend import CLASSIC, IMAGE_CONFIG, REPOSITORY, Missing, Ports, Row, Stopped
-from tests.support.waiting import SLOWNESS
+from scripts.lib.example.backend import CLASSIC, IMAGE_CONFIG, REPOSITORY, Missing, Ports, Row, Stopped
+from scripts.lib.host.speed import SLOWNESS
 
 OVERTIME_S = 30.0
 """How long a stop may take before the process is killed."""

@@ -5,10 +5,10 @@ import contextlib
 from hypothesis import given
 from hypothesis import strategies as st
 
-from conformance.dns import query as dns_query
-from conformance.example.backend import Ports
-from conformance.example.console import banner, info, missing
-from conformance.example.probe import Report
+from scripts.lib.example import dig as dns_query
+from scripts.lib.example.backend import Ports
+from scripts.lib.example.console import banner, info, missing
+from scripts.lib.example.probe import Report
 
 
 def test_patterns_match_in_order_across_unrelated_lines():

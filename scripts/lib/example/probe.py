@@ -6,9 +6,9 @@ import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from conformance.dns import query as dns_query
-from conformance.example import console as p
-from conformance.example.backend import PATIENCE_S, Backend, Stopped, http, until
+from scripts.lib.example import console as p
+from scripts.lib.example import dig as dns_query
+from scripts.lib.example.backend import PATIENCE_S, Backend, Stopped, http, until
 
 CLIENT = "client1"
 SERVERS = ("server1", "server2", "server3")

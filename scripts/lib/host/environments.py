@@ -11,9 +11,8 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.downloads import run_download
-from tests.support.interpreter import SUPPORTED
-from tests.support.programs import cache
+from scripts.lib.host.downloads import cache, run_download
+from scripts.lib.host.interpreter import SUPPORTED
 
 PYTHON_INSTALL_DIRS = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
 """Directories to search for interpreters that are not in PATH. `.ci/run` installs one in the first."""
