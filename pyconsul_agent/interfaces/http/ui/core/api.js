@@ -109,7 +109,7 @@ async function exchange(path, options) {
 async function refuseAsNotFound(path, { signal, secret = token() }, text) {
   const isOwnToken = path.startsWith(OWN_TOKEN);
   if (/^\/v1\/acl\/[\w-]+\//.test(path) && !isOwnToken) {
-    // Whoever may read the object may also read this list, which fails only for an unknown caller.
+    // A token that may read the object may also read this list, which fails only for an unknown caller.
     await exchange("/v1/acl/policies", { signal, secret });
     throw new Refusal("missing", plain(text));
   }
