@@ -211,27 +211,18 @@ def delete_tree(txn: Txn, prefix: bytes) -> None:
 
 
 def find_session(store: Store, session_id: str) -> Session | None:
-    """Look up a session. Raises RPCError if the ID is not a UUID."""
+    """Look up a session. A malformed ID names none."""
     try:
-        key = uuid_key(session_id)
-    except ValueError as error:
-        raise RPCError(f"failed session lookup: index error: {error}") from error
-    return store.tables.sessions.get(key)
-
-
-def has_session(store: Store, session_id: str) -> bool:
-    """Return whether a session exists. A malformed ID names none."""
-    try:
-        return find_session(store, session_id) is not None
-    except RPCError:
-        return False
+        return store.tables.sessions.get(uuid_key(session_id))
+    except ValueError:
+        return None
 
 
 def lock(txn: Txn, entry: DirEntry) -> DirEntry | None:
     """Acquire the lock for the entry's session. Return None if another session holds it."""
     if not entry.session:
         raise RPCError("missing session")
-    if not has_session(txn.store, entry.session):
+    if find_session(txn.store, entry.session) is None:
         raise RPCError(f'invalid session "{entry.session}"')
     existing = txn.tables.kvs.get(entry.key)
     if existing is None:

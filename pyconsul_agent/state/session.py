@@ -22,7 +22,7 @@ DELETE = "delete"
 
 
 def get(store: Store, watch: WatchSet, session_id: str) -> tuple[int, Session | None]:
-    """Look up a session by ID. Raises RPCError if the ID is not a UUID."""
+    """Look up a session by ID."""
     row = kv.find_session(store, session_id)
     watch.row(SESSIONS_TABLE, row_id(session_id))
     return store.index(SESSIONS_TABLE), row
@@ -71,7 +71,7 @@ def create(txn: Txn, session: Session) -> Session:
 
 
 def destroy(txn: Txn, session_id: str) -> Session | None:
-    """Invalidate and return the session with this ID, if it exists. Raises RPCError if the ID is not a UUID."""
+    """Invalidate and return the session with this ID, if it exists."""
     session = kv.find_session(txn.store, session_id)
     if session is not None:
         invalidate(txn, session)

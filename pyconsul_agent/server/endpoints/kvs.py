@@ -43,7 +43,7 @@ def held_by_another(store: Store, entry: DirEntry) -> bool:
     if row is None or row.session in ("", entry.session):
         return False
     try:
-        return kv.has_session(store, entry.session)
+        return kv.find_session(store, entry.session) is not None
     except RPCError:
         return False
 

@@ -194,10 +194,7 @@ class PreparedQueries(StoreService):
         if _has_name(query):
             require_allowed(authorizer.query_write(query.name), "query:write", query.name)
             return
-        try:
-            session = find_session(self._store, query.session)
-        except RPCError:
-            session = None  # the state machine rejects it with its own error
+        session = find_session(self._store, query.session)
         require_allowed(
             authorizer.sessions.highest >= WRITE if session is None else authorizer.session_write(session.node),
             "session:write",

@@ -108,10 +108,7 @@ class Sessions(StoreService):
 
     async def _find_session(self, session_id: str) -> Session | None:
         """Look up a session. Return None only after this server has proven that its state is current."""
-        try:
-            session = find_session(self._store, session_id)
-        except RPCError as error:
-            raise RPCError(f"{APPLY_ERROR_PREFIX}{error}") from error
+        session = find_session(self._store, session_id)
         # Another leader may have created the session and acknowledged it before this server applied the entry. Without
         # catching up first, a destroy would report success and leave the session and its locks in place.
         if session is None and self._verify_leadership is not None:

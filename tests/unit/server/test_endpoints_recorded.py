@@ -218,6 +218,7 @@ def recorded_pairs(last=FIRST_CLUSTER_ENDS):
 SKIPPED = {
     "p034": "routing to another datacenter happens before the endpoint",
     "p080": "Consul 1.16.4 words this error differently, as the HTTP recordings show",
+    "p092": "Consul 1.16.4 treats a malformed session ID as unknown, as the HTTP recordings show",
     "p115": "WAN coordinates come from the gossip pool",
     "p116": "coordinates of the servers' own updates are not in the recording",
     "p117": "coordinates of the servers' own updates are not in the recording",

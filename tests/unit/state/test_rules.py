@@ -1,6 +1,7 @@
 """Rules of the state store that the recorded log does not reach."""
 
 import random
+import re
 
 import pytest
 from hypothesis import given, settings
@@ -10,6 +11,7 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.fsm import apply as commands
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.state import catalog, kv, registration, session
+from pyconsul_agent.state.keys import uuid_key
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchRegistry, WatchSet
 from pyconsul_agent.structs.base import duration
@@ -148,10 +150,10 @@ def test_delete_behavior_removes_session_keys():
         ("z" * 36, "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
     ],
 )
-def test_non_uuid_session_id_is_rejected(text, words):
-    with pytest.raises(RPCError) as exc_info:
-        kv.find_session(Store(), text)
-    assert str(exc_info.value) == f"failed session lookup: index error: {words}"
+def test_malformed_id_is_no_uuid_and_names_no_session(text, words):
+    with pytest.raises(ValueError, match=f"^{re.escape(words)}$"):
+        uuid_key(text)
+    assert kv.find_session(Store(), text) is None
 
 
 def test_t_unknown_entry_is_skipped_if_marked_ignorable():
