@@ -26,6 +26,8 @@ from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.long
 
+TRANSFERRING = "leadership transfer in progress"
+DEPOSED = "leadership lost while committing log"
 WAIT_S = 120.0
 FINDINGS_SETTLE_S = 16.0
 """Longer than a server's scan of its state, followed by one diagnosis."""
@@ -149,8 +151,8 @@ def resolves(client: Agent) -> bool:
 
 
 @contextmanager
-def in_use(client: Agent, written_keys: list[str]) -> Iterator[None]:
-    """Write keys and look up a service at a client. No lookup may fail, and a write only as the guide says."""
+def in_use(client: Agent, written_keys: list[str], *write_errors: str) -> Iterator[None]:
+    """Write keys and look up a service at a client. No lookup may fail, and a write only with these errors."""
     has_ended = threading.Event()
     failures: list[str] = []
 
@@ -172,7 +174,7 @@ def in_use(client: Agent, written_keys: list[str]) -> Iterator[None]:
     finally:
         has_ended.set()
         thread.join()
-    assert [failure for failure in failures if "leadership transfer in progress" not in failure] == []
+    assert [failure for failure in failures if not any(error in failure for error in write_errors)] == []
 
 
 def test_secured_cluster_moves_to_pyconsul_and_back(start: Start, real_116: Program, net: str, tmp_path: Path) -> None:
@@ -189,7 +191,7 @@ def test_secured_cluster_moves_to_pyconsul_and_back(start: Start, real_116: Prog
 
     for agent in (first, client):
         site.fetch_snapshot("pyconsul migrate check /etc/consul.d", agent)
-    with in_use(client, written_keys):
+    with in_use(client, written_keys, TRANSFERRING, DEPOSED):  # the guide names both for a Consul leader
         site.replace_servers(OURS)
     for server in site.servers:
         site.follow("pyconsul troubleshoot", server)
@@ -203,7 +205,7 @@ def test_secured_cluster_moves_to_pyconsul_and_back(start: Start, real_116: Prog
     assert all(line in GUIDE for line in report.splitlines())
     api(client, "PUT", f"/v1/acl/role/{role['ID']}", {"Name": "dns", "Policies": [{"Name": "dns"}]})
     site.follow("pyconsul migrate check -to-consul=1.16.4", client)
-    with in_use(client, written_keys):
+    with in_use(client, written_keys, TRANSFERRING):
         site.replace_servers(real_116)
     client = site.replace_client(client, real_116)
 
