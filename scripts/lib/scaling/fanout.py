@@ -1,4 +1,4 @@
-"""Simulates many agents watching one service on three full servers (docs/reference/performance.md#scale)."""
+"""Simulates many agents watching one service on three full servers, for `scripts/bench scale`."""
 
 from __future__ import annotations
 
