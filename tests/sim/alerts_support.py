@@ -29,6 +29,7 @@ class Office:
         """The time and the head of each POST, including refused ones."""
         self.heartbeats = []
         self.response = "200 OK"
+        self.response_delay_s = 0
 
     async def serve(self, reader, writer):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -39,6 +40,8 @@ class Office:
         else:
             body = await reader.readexactly(int(head.lower().partition("content-length: ")[2].split()[0]))
             self.heads.append((self.now(), head))
+            if self.response_delay_s:
+                await asyncio.sleep(self.response_delay_s)
             if response == "200 OK" and (message := json.loads(body)) not in self.messages:
                 self.messages.append(message)
         writer.write(f"HTTP/1.1 {response}\r\nContent-Length: 0\r\n\r\n".encode())

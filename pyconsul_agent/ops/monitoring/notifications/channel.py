@@ -60,6 +60,8 @@ class Sender(Record, kw_only=True):
     store: Store
     is_leading: Callable[[], bool]
     """Returns whether this server is a caught-up leader."""
+    term: Callable[[], int]
+    """Returns Raft's current term."""
     post: PostMessage
     wake: Callable[[], None]
     """Requests a new evaluation, after a change that is not a commit."""
@@ -80,6 +82,8 @@ class Channel:
         self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
+        self._term_without_backlog = 0
+        """The last term in which this server, as the leader, found every stored message delivered."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
         """The most recently observed conditions, before the receiver's filters are applied."""
         self._standbys: Sequence[Standby] = ()
@@ -106,8 +110,8 @@ class Channel:
     def blocked_critical_incidents(self) -> list[Incident]:
         """Return the critical incidents whose messages do not get through to this receiver."""
         incidents = list(self._held_back)
-        if self._error:
-            incidents += [*self._in_memory_incidents(), *self._stored_incidents()]
+        if self._is_stuck():
+            incidents += self._all_incidents()
         return [
             incident
             for incident in incidents
@@ -117,12 +121,25 @@ class Channel:
     def has_received(self, incident: Incident) -> bool:
         """Return whether this receiver has been told of the problem in another receiver's incident."""
         if incident.resolved_at:  # a working receiver's own incident has been deleted by now
-            return not self.error and is_watched(self.receiver, incident.problem.services)
+            return not self._is_stuck() and is_watched(self.receiver, incident.problem.services)
         return any(
             own.waiting_status != FIRING and not is_worse(incident.problem.severity, own.problem.severity)
-            for own in (*self._in_memory_incidents(), *self._stored_incidents())
+            for own in self._all_incidents()
             if topic_of(own.problem) == topic_of(incident.problem)
         )
+
+    def _is_stuck(self) -> bool:
+        """Return whether messages are waiting that this server or an earlier leader has failed to deliver.
+
+        Errors are not replicated, and a new leader's heartbeat is due before its first request has a result. If only
+        its own errors counted, each election would send a heartbeat, and put off the external alarm. So the backlog
+        that a leader inherits counts as stuck until it is delivered.
+        """
+        may_be_inherited = self._term_without_backlog != self._sender.term()
+        return bool((self._error or may_be_inherited) and _waiting_incidents(self._all_incidents()))
+
+    def _all_incidents(self) -> list[Incident]:
+        return [*self._in_memory_incidents(), *self._receiver_incidents()]
 
     # --- tracking -----------------------------------------------------------------------------------------------------
 
@@ -163,6 +180,8 @@ class Channel:
     async def record(self) -> None:
         """As the leader, open, update and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
+            if not _waiting_incidents(self._receiver_incidents()):
+                self._term_without_backlog = self._sender.term()
             for number, incident in enumerate(self._receiver_incidents(), 1):
                 if number % SLICE_INCIDENTS == 0:
                     await sleep(0)

@@ -61,6 +61,7 @@ class Notifications:
             log=log,
             store=monitor.store,
             is_leading=monitor.is_leading,
+            term=lambda: monitor.raft.term,
             post=self._post_notification,
             wake=monitor.changed.notify,
         )

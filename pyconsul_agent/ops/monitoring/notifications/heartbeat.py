@@ -93,14 +93,14 @@ class Heartbeat:
 
     async def _beat(self) -> bool:
         """Commit an entry, and then call the URL. Return whether both succeeded."""
-        if self._is_paused():
-            self.last_delivery.record(PAUSED)
-            return False
         try:
             async with timeout(COMMIT_TIMEOUT_S):
                 await self._raft.barrier()
         except (ConsulError, TimeoutError):
             self._log.debug("skipped a heartbeat, because the cluster cannot commit")
+            self.last_delivery.record(PAUSED)
+            return False
+        if self._is_paused():  # only after the commit does a new leader have its predecessor's incidents
             self.last_delivery.record(PAUSED)
             return False
         try:

@@ -364,7 +364,7 @@ def test_long_outage_is_reported_until_it_ends(seed):
     run_outage(seed)
 
 
-@pytest.mark.parametrize("seed", seed_params([10, 9101, 9114], pytest.mark.heavy, long=55))
+@pytest.mark.parametrize("seed", seed_params([10, 9101, 9114, 681836224], pytest.mark.heavy, long=55))
 def test_open_incident_hides_no_independent_outage(seed):
     """Any 55 consecutive seeds draw every pair."""
     run_outage(seed, open_incident=OPEN_INCIDENTS[seed % len(OPEN_INCIDENTS)])

@@ -1,6 +1,7 @@
 """The heartbeat vouches for monitoring and delivery, and monitoring sleeps while nothing changes."""
 
 import asyncio
+from itertools import pairwise
 from unittest.mock import Mock, patch
 
 import pytest
@@ -40,6 +41,41 @@ def test_heartbeat_pauses_while_a_critical_message_has_reached_nobody(status, re
         assert await is_beating(office) is beats
 
     on_one_server(scenario, *receivers)
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_new_leader_sends_no_heartbeat_before_it_has_delivered_its_backlog(has_ended):
+    async def scenario(office):
+        office.response = "404 Not Found"
+        await office.set(office.n4, "db", "fail")
+        await asyncio.sleep(10)
+        if has_ended:
+            await office.set(office.n4, "db", "pass")
+        assert not await is_beating(office)
+        heartbeats = list(office.heartbeats)
+        office.response_delay_s = 3
+        await office.ok(office.n5, "POST /v1/operator/raft/transfer-leader")
+        await asyncio.sleep(HEARTBEAT_INTERVAL_S)
+        assert office.heartbeats == heartbeats
+        office.response = "200 OK"
+        assert await is_beating(office)
+        assert ("firing", "service", "db") in office.sent()
+
+    in_office(scenario, **QUICK)
+
+
+@pytest.mark.gate
+def test_heartbeat_continues_while_a_slow_receiver_accepts_messages():
+    async def scenario(office):
+        office.response_delay_s = 9
+        for number in range(6):
+            await office.register(office.n1, f"db{number}", "critical")
+        await office.until_sent(6)
+        await asyncio.sleep(1)
+        assert max(later - earlier for earlier, later in pairwise(office.heartbeats)) < HEARTBEAT_INTERVAL_S + 1
+
+    on_one_server(scenario, QUICK)
 
 
 @pytest.mark.gate
