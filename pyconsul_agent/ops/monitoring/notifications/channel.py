@@ -82,8 +82,8 @@ class Channel:
         self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
-        self._term_without_backlog = 0
-        """The last term in which this server, as the leader, found every stored message delivered."""
+        self._working_term = 0
+        """The last term in which this server, as the leader, had no stored message waiting, or delivered one."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
         """The most recently observed conditions, before the receiver's filters are applied."""
         self._standbys: Sequence[Standby] = ()
@@ -133,9 +133,9 @@ class Channel:
 
         Errors are not replicated, and a new leader's heartbeat is due before its first request has a result. If only
         its own errors counted, each election would send a heartbeat, and put off the external alarm. So the backlog
-        that a leader inherits counts as stuck until it is delivered.
+        that a leader inherits counts as stuck until the receiver accepts one of its messages.
         """
-        may_be_inherited = self._term_without_backlog != self._sender.term()
+        may_be_inherited = self._working_term != self._sender.term()
         return bool((self._error or may_be_inherited) and _waiting_incidents(self._all_incidents()))
 
     def _all_incidents(self) -> list[Incident]:
@@ -181,7 +181,7 @@ class Channel:
         """As the leader, open, update and resolve incidents. Raises ConsulError."""
         async with self._write_lock:
             if not _waiting_incidents(self._receiver_incidents()):
-                self._term_without_backlog = self._sender.term()
+                self._working_term = self._sender.term()
             for number, incident in enumerate(self._receiver_incidents(), 1):
                 if number % SLICE_INCIDENTS == 0:
                     await sleep(0)
@@ -301,6 +301,8 @@ class Channel:
             await sleep(outbox.record_failure(pending[0], error))
             return
         self._error = None
+        if not is_in_memory:
+            self._working_term = sender.term()
         outbox.record_delivery()
         try:
             for incident in pending[:count]:
