@@ -82,6 +82,8 @@ class Channel:
         self.write_outage: Incident | None = None
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
+        self._failed_ids: set[str] = set()
+        """The incidents that have led a failed message, and have not been delivered since."""
         self._working_term = 0
         """The last term in which this server, as the leader, had no stored message waiting, or delivered one."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
@@ -109,12 +111,11 @@ class Channel:
 
     def blocked_critical_incidents(self) -> list[Incident]:
         """Return the critical incidents whose messages do not get through to this receiver."""
-        incidents = list(self._held_back)
-        if self._is_stuck():
-            incidents += self._all_incidents()
+        is_stuck = self._is_stuck()
+        failing = [incident for incident in self._all_incidents() if is_stuck or incident.id in self._failed_ids]
         return [
             incident
-            for incident in incidents
+            for incident in (*self._held_back, *failing)
             if incident.waiting_status == FIRING and incident.problem.severity == CRITICAL
         ]
 
@@ -298,9 +299,12 @@ class Channel:
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
+            self._failed_ids.add(pending[0].id)
             await sleep(outbox.record_failure(pending[0], error))
             return
         self._error = None
+        self._failed_ids &= {incident.id for incident in self._all_incidents()}
+        self._failed_ids -= {incident.id for incident in pending[:count]}
         if not is_in_memory:
             self._working_term = sender.term()
         outbox.record_delivery()

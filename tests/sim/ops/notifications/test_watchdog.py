@@ -1,7 +1,6 @@
 """The heartbeat vouches for monitoring and delivery, and monitoring sleeps while nothing changes."""
 
 import asyncio
-from itertools import pairwise
 from unittest.mock import Mock, patch
 
 import pytest
@@ -9,6 +8,7 @@ import pytest
 from pyconsul_agent.ops.monitoring.findings import observations
 from pyconsul_agent.ops.monitoring.findings.ledger import FindingTracker
 from pyconsul_agent.ops.monitoring.notifications.channel import Channel
+from pyconsul_agent.ops.monitoring.notifications.outbox import RETRY_S_MAX
 from pyconsul_agent.ops.monitoring.problems.catalog import CatalogRules
 from pyconsul_agent.ops.monitoring.problems.expected import ExpectationTracker
 from pyconsul_agent.server import metadata_tables
@@ -66,14 +66,40 @@ def test_new_leader_sends_no_heartbeat_before_it_has_delivered_its_backlog(has_e
 
 
 @pytest.mark.gate
-def test_heartbeat_continues_while_a_slow_receiver_accepts_messages():
+@pytest.mark.parametrize("restarts", [False, True])
+def test_heartbeat_continues_while_a_slow_receiver_accepts_messages(restarts):
     async def scenario(office):
         office.response_delay_s = 9
-        for number in range(6):
+        for number in range(10):
             await office.register(office.n1, f"db{number}", "critical")
-        await office.until_sent(6)
+        await office.until_sent(1)
+        if restarts:
+            await office.n1.stop()
+            office.n1.start()
+        assert await is_beating(office)
+        assert len(office.messages) < 10
+        await office.until_sent(10)
         await asyncio.sleep(1)
-        assert max(later - earlier for earlier, later in pairwise(office.heartbeats)) < HEARTBEAT_INTERVAL_S + 1
+
+    on_one_server(scenario, QUICK)
+
+
+@pytest.mark.gate
+def test_accepted_warnings_do_not_hide_a_refused_critical_message():
+    async def scenario(office):
+        office.refused_name = "db"
+        await office.register(office.n1, "db", "critical")
+        assert not await is_beating(office)
+        heartbeats = list(office.heartbeats)
+        office.response_delay_s = 3
+        for number in range(10):
+            await office.register(office.n1, f"web{number}", "warning")
+            await asyncio.sleep(11)
+        assert ("firing", "service", "web0") in office.sent()
+        assert office.heartbeats == heartbeats
+        office.refused_name, office.response_delay_s = None, 0
+        await asyncio.sleep(RETRY_S_MAX)
+        assert await is_beating(office)
 
     on_one_server(scenario, QUICK)
 
