@@ -83,7 +83,7 @@ class Channel:
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
         self._failed_ids: set[str] = set()
-        """The incidents that have led a failed message, and have not been delivered since."""
+        """The incidents whose messages failed while the receiver seemed to work, until they are delivered."""
         self._working_term = 0
         """The last term in which this server, as the leader, had no stored message waiting, or delivered one."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
@@ -122,7 +122,8 @@ class Channel:
     def has_received(self, incident: Incident) -> bool:
         """Return whether this receiver has been told of the problem in another receiver's incident."""
         if incident.resolved_at:  # a working receiver's own incident has been deleted by now
-            return not self._is_stuck() and is_watched(self.receiver, incident.problem.services)
+            is_working = not self._is_stuck() and incident.id not in self._failed_ids
+            return is_working and is_watched(self.receiver, incident.problem.services)
         return any(
             own.waiting_status != FIRING and not is_worse(incident.problem.severity, own.problem.severity)
             for own in self._all_incidents()
@@ -296,10 +297,11 @@ class Channel:
             await self._post(message)
         except DeliveryError as error:
             reason = str(error)
+            if self._error is None:  # further failures in a row show an outage, not a message that is refused
+                self._failed_ids.add(pending[0].id)
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
-            self._failed_ids.add(pending[0].id)
             await sleep(outbox.record_failure(pending[0], error))
             return
         self._error = None

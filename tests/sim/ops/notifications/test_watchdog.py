@@ -85,10 +85,31 @@ def test_heartbeat_continues_while_a_slow_receiver_accepts_messages(restarts):
 
 
 @pytest.mark.gate
-def test_accepted_warnings_do_not_hide_a_refused_critical_message():
+def test_heartbeat_resumes_before_a_recovered_receiver_has_its_whole_backlog():
+    async def scenario(office):
+        office.response = "503 Unavailable"
+        for number in range(10):
+            await office.register(office.n1, f"db{number}", "critical")
+        await asyncio.sleep(5 * RETRY_S_MAX)
+        office.response, office.response_delay_s = "200 OK", 9
+        await office.until_sent(1)
+        assert await is_beating(office)
+        assert len(office.messages) < 10
+        await office.until_sent(10)
+        await asyncio.sleep(30)
+
+    on_one_server(scenario, QUICK)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended):
     async def scenario(office):
         office.refused_name = "db"
         await office.register(office.n1, "db", "critical")
+        await asyncio.sleep(10)
+        if has_ended:
+            await office.set(office.n1, "db", "pass")
         assert not await is_beating(office)
         heartbeats = list(office.heartbeats)
         office.response_delay_s = 3
