@@ -138,6 +138,15 @@ def with_remaining_wait(target: str, elapsed_s: float) -> str:
     return with_wait(target, wait_s(target) - elapsed_s) if elapsed_s and blocked_s(target) else target
 
 
+def after_disconnect(target: str) -> str:
+    """Return the target for sending a read again after its connection broke.
+
+    The agent may have restarted with a lower index, and would then hold a blocking query until its `wait` is over,
+    whatever changes. So the query does not wait, and its caller learns the current index.
+    """
+    return with_wait(target, 0) if is_blocking(target) else target
+
+
 def silence_s(target: str) -> float:
     """Return how long to wait for data from Consul, allowing for a blocking query's `wait`."""
     return max(READ_TIMEOUT_S, blocked_s(target) + CONNECT_TIMEOUT_S)

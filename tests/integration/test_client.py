@@ -90,6 +90,9 @@ async def test_kv_watches_continue_across_agent_restart(running):
             assert (await anext(key_watch)).text == "blue"
             assert [entry.key for entry in await anext(all_of_them)] == ["color"]
             next_entry = asyncio.create_task(soon(key_watch, lambda entry: entry and entry.text == "red"))
+            # Let the watch connect. Nothing tells it of a restart that fits between its read and its blocking query.
+            index = (await consul.kv.entry("color")).index
+            await consul.send("GET", f"/v1/kv/color?index={index}&wait=100ms")
         async with running():
             assert await consul.kv.put("color", "red")
             assert (await next_entry).index < entry.index

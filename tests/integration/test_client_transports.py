@@ -105,6 +105,14 @@ async def test_read_is_retried_when_pooled_connection_breaks(connect, server):
     assert [(await client.ask("GET", "/read")).status for _ in range(2)] == [200, 200]
 
 
+async def test_blocking_query_does_not_wait_when_it_is_resent(connect, server):
+    """The agent may have restarted with a lower index."""
+    client, target = connect(), "/v1/kv/a?index=5&wait=60s"
+    server.answers = [OK, b""]
+    assert [(await client.ask("GET", target)).status for _ in range(2)] == [200, 200]
+    assert server.seen == [target, target, "/v1/kv/a?index=5&wait=1ms"]
+
+
 async def test_connect_failure_marks_write_as_unsent(connect):
     with socket.socket() as refusing, pytest.raises(NoAnswer) as exc_info:
         refusing.bind(("127.0.0.1", 0))

@@ -20,7 +20,7 @@ from pyconsul_agent.aio.timeouts import timeout as time_limit
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
+from pyconsul_agent.api.transport import CLOSED, Reply, after_disconnect, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
 from pyconsul_agent.errors import ConsulError
@@ -50,6 +50,10 @@ class _Attempt:
         return None
 
 
+class _TargetChanged(Exception):
+    """Stops aiohttp from repeating a request, because it must be sent with another target."""
+
+
 _CURRENT_ATTEMPT: ContextVar[_Attempt] = ContextVar("attempt")
 
 
@@ -70,6 +74,9 @@ class _SingleAttemptConnector(aiohttp.BaseConnector):
         is_write = delivery.method != "GET"
         if is_write and delivery.was_sent:
             raise aiohttp.ServerDisconnectedError
+        if delivery.was_sent and (target := after_disconnect(delivery.target)) != delivery.target:
+            delivery.target = target
+            raise _TargetChanged
         link = await super().connect(*arguments, **kwargs)
         while is_write and link.protocol in self._used_connections and not _is_open(link):
             link.close()
@@ -155,6 +162,8 @@ class AiohttpTransport:
                     reply = await self._attempt(delivery, body)
                     if (retry_delay_s := delivery.pause_after(reply)) is None:
                         return SEEN_CHANGES.note(delivery.method, target, body, reply)
+                except _TargetChanged:
+                    continue
                 except (aiohttp.ClientError, TimeoutError) as error:
                     self._check_open()
                     retry_delay_s = delivery.pause_after_failure(error)
