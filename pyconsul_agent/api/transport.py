@@ -138,13 +138,19 @@ def with_remaining_wait(target: str, elapsed_s: float) -> str:
     return with_wait(target, wait_s(target) - elapsed_s) if elapsed_s and blocked_s(target) else target
 
 
-def after_disconnect(target: str) -> str:
-    """Return the target for sending a read again after its connection broke.
+def without_blocking(target: str) -> str:
+    """Return the target of a read that responds at once.
 
-    The agent may have restarted with a lower index, and would then hold a blocking query until its `wait` is over,
-    whatever changes. So the query does not wait, and its caller learns the current index.
+    A short `wait` is not enough: Consul responds with no instances if it ends before a service's view has loaded.
+    Only the list of changes keeps its `index`, which is a cursor there.
     """
-    return with_wait(target, 0) if is_blocking(target) else target
+    if not is_blocking(target):
+        return target
+    path, _, query = target.partition("?")
+    if path == "/v1/changes":
+        return with_wait(target, 0)
+    pairs = [pair for pair in query.split("&") if not pair.startswith(("index=", "hash=", "wait="))]
+    return f"{path}?{'&'.join(pairs)}" if pairs else path
 
 
 def silence_s(target: str) -> float:

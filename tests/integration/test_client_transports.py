@@ -20,7 +20,8 @@ from tests.support.waiting import eventually
 PATIENCE_S = 30.0
 until = partial(eventually, timeout_s=PATIENCE_S, every_s=0.005)
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\ntrue"
-WATCH = "/v1/kv/held?index=5&wait=60s"
+WATCH = "/v1/kv/held?dc=east&index=5&wait=60s"
+POLL = "/v1/kv/held?dc=east"
 
 
 class Server:
@@ -40,7 +41,7 @@ class Server:
 
     async def answer(self, target, writer):
         self.seen.append(target)
-        if "held" in target and "wait=1ms" not in target:
+        if "held" in target and target != POLL:
             await self.released.wait()
         if "trickle" in target:
             writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n")
@@ -105,12 +106,20 @@ async def test_read_is_retried_when_pooled_connection_breaks(connect, server):
     assert [(await client.ask("GET", "/read")).status for _ in range(2)] == [200, 200]
 
 
-async def test_blocking_query_does_not_wait_when_it_is_resent(connect, server):
+@pytest.mark.parametrize(
+    ("target", "resent"),
+    [
+        ("/v1/health/service/web?passing&index=5&wait=60s", "/v1/health/service/web?passing"),
+        ("/v1/agent/service/web?hash=abc", "/v1/agent/service/web"),
+        ("/v1/changes?index=5&wait=60s", "/v1/changes?index=5&wait=1ms"),
+    ],
+)
+async def test_blocking_query_does_not_wait_when_it_is_resent(connect, server, target, resent):
     """The agent may have restarted with a lower index."""
-    client, target = connect(), "/v1/kv/a?index=5&wait=60s"
+    client = connect()
     server.answers = [OK, b""]
     assert [(await client.ask("GET", target)).status for _ in range(2)] == [200, 200]
-    assert server.seen == [target, target, "/v1/kv/a?index=5&wait=1ms"]
+    assert server.seen == [target, target, resent]
 
 
 async def test_connect_failure_marks_write_as_unsent(connect):
@@ -161,7 +170,7 @@ async def test_excess_watches_fall_back_to_polling_and_warn_once(connect, server
     await until(lambda: len(server.seen) == 2)
     for _ in range(2):
         await client.ask("GET", WATCH)
-    assert server.seen == [WATCH] * 2 + ["/v1/kv/held?index=5&wait=1ms"] * 2
+    assert server.seen == [WATCH] * 2 + [POLL] * 2
     assert [record.getMessage()[:19] for record in caplog.records] == ["more than 2 watches"]
     server.released.set()
     await asyncio.gather(*watches)
@@ -179,7 +188,7 @@ async def test_agent_connection_limit_halves_watch_limit(connect, server, monkey
     await until(lambda: len(server.seen) == 7)
     server.released.set()
     await asyncio.gather(*watches)
-    assert server.seen[-1] == "/v1/kv/held?index=5&wait=1ms"
+    assert server.seen[-1] == POLL
     assert "for 60 minutes, this process is limited to 2 watches" in caplog.records[0].getMessage()
 
 

@@ -20,7 +20,7 @@ from pyconsul_agent.aio.timeouts import timeout as time_limit
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import CLOSED, Reply, after_disconnect, build_reply, is_quiet, validate_request
+from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import Lane, Limits, shared_lanes
 from pyconsul_agent.errors import ConsulError
@@ -74,8 +74,7 @@ class _SingleAttemptConnector(aiohttp.BaseConnector):
         is_write = delivery.method != "GET"
         if is_write and delivery.was_sent:
             raise aiohttp.ServerDisconnectedError
-        if delivery.was_sent and (target := after_disconnect(delivery.target)) != delivery.target:
-            delivery.target = target
+        if delivery.was_sent and delivery.stop_blocking():
             raise _TargetChanged
         link = await super().connect(*arguments, **kwargs)
         while is_write and link.protocol in self._used_connections and not _is_open(link):

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
-from pyconsul_agent.api.transport import CLOSED, Reply, after_disconnect, build_reply, is_quiet, validate_request
+from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
 from pyconsul_agent.api.transports.delivery import Delivery
 from pyconsul_agent.api.transports.lanes import IDLE_MAX, Lane, Limits, shared_lanes
 from pyconsul_agent.env import boot_clock
@@ -239,7 +239,9 @@ class HTTPTransport:
                 if not was_open or method != "GET":  # a write may have been done
                     raise
                 link.close()  # Consul has just closed the pooled connection
-                response = self._send_request(link, method, after_disconnect(target), body)
+                if delivery is not None and delivery.stop_blocking():
+                    target = delivery.target
+                response = self._send_request(link, method, target, body)
             with response:
                 yield response
                 is_reusable = response.isclosed() and link.sock is not None

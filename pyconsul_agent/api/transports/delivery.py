@@ -18,7 +18,7 @@ from pyconsul_agent.api.transport import (
     silence_s,
     wait_s,
     with_remaining_wait,
-    with_wait,
+    without_blocking,
 )
 from pyconsul_agent.api.transports.lanes import REDUCED_LIMIT_TTL_S, Lanes
 from pyconsul_agent.env import boot_clock
@@ -122,8 +122,17 @@ class Delivery:
         pause_s = min(
             POLL_S, wait_s(self.target), POLL_S if self._deadline is None else (self._deadline - self._started_at) / 2
         )
-        self.target, self.lane = with_wait(self.target, 0), lanes.calls
+        self.target, self.lane = without_blocking(self.target), lanes.calls
         return pause_s
+
+    def stop_blocking(self) -> bool:
+        """Prepare to send a read again after its connection broke. Return whether that changes the target.
+
+        The agent may have restarted with a lower index. It would then hold a blocking query until its `wait` is over,
+        whatever changes.
+        """
+        previous_target, self.target = self.target, without_blocking(self.target)
+        return self.target != previous_target
 
     def pause_after(self, reply: Reply) -> float | None:
         """Return how long to wait before retrying the request, or None if this response is final."""
