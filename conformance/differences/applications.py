@@ -89,6 +89,16 @@ class Observations:
     """The agent that is shutting down without a restart. It fails the requests that are in flight there."""
     is_rewound: bool = False
     """Whether a snapshot has been restored, which undoes acknowledged writes."""
+    last_pause: tuple[float, Outcome] | None = None
+    """When a paused server last resumed, and the outcome of that event."""
+
+    def outcome_of_query(self, started_at: float) -> Outcome:
+        """Return the outcome that a late response belongs to. A query that a pause delayed can end events later."""
+        if self.last_pause is not None:
+            resumed_at, outcome = self.last_pause
+            if started_at < resumed_at:
+                return outcome
+        return self.outcome
 
 
 class Failed(Exception):
@@ -196,7 +206,8 @@ class Applications:
                 await self._note_error(self._seen.outcome.read_errors, error)
                 continue
             if (took_s := now() - started_at) > wait_s * 17 / 16 + self._seen.late_after_s:
-                self._seen.outcome.late_responses.append(f"{watcher}: {took_s:.1f} s for wait={wait_s}s")
+                outcome = self._seen.outcome_of_query(started_at)
+                outcome.late_responses.append(f"{watcher}: {took_s:.1f} s for wait={wait_s}s")
             index = int(response.headers["x-consul-index"])
             previous_version, version = version, _version_in(response.body)
             if version < previous_version and not self._seen.is_rewound:

@@ -161,6 +161,7 @@ class Scenario:
                 machines.pause(name)
                 await asyncio.sleep(DOWN_S)
                 machines.resume(name)
+                self._seen.last_pause = asyncio.get_running_loop().time(), self._seen.outcome
             case [_, "stops" | "leaves" | "crashes" as fault]:
                 self._seen.stopping_agent = name
                 await {"stops": machines.stop, "leaves": machines.leave, "crashes": machines.crash}[fault](name)

@@ -55,7 +55,7 @@ def simulate(seed, events, agent_count):
         return world.run(whole(SimulatedMachines(world, agent_count)))
 
 
-@pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=10))
+@pytest.mark.parametrize("seed", seed_params([1, 221749772], pytest.mark.heavy, long=10))
 def test_applications_notice_only_what_is_promised(seed):
     assert_all_as_promised(seed, 4)
 
