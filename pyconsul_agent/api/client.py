@@ -136,7 +136,7 @@ class Calls(Group[M]):
     ) -> Call[Changes]:
         """Return the changes after `index` and who made them. Without `index`, start at the oldest journal entry.
 
-        Set `newest` to get the last `limit` changes instead of the first. `wait` is how long to wait if there are no
+        Set `newest` to get the last `limit` changes instead of the first. `wait` is the longest wait if there are no
         changes yet. Raises ChangesGone if the journal cannot continue from `index`.
         """
         query: Query = {"limit": limit, "newest": newest}

@@ -436,7 +436,7 @@ class BlockingCalls(Calls[Blocking]):
     def changes(self, index: int | None=None, *, limit: int | None=None, newest: bool=False, wait: Duration=0, **options: Unpack[ChangeOptions]) -> Changes:
         """Return the changes after `index` and who made them. Without `index`, start at the oldest journal entry.
 
-        Set `newest` to get the last `limit` changes instead of the first. `wait` is how long to wait if there are no
+        Set `newest` to get the last `limit` changes instead of the first. `wait` is the longest wait if there are no
         changes yet. Raises ChangesGone if the journal cannot continue from `index`."""
     def watch_changes(self, index: int | None=None, **options: Unpack[ChangeOptions]) -> Generator[Change, None, None]:
         """Yield each change after `index`, or from now on, exactly once.

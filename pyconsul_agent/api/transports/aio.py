@@ -62,6 +62,7 @@ class _SingleAttemptConnector(aiohttp.BaseConnector):
 
     aiohttp retries a PUT or DELETE when its connection breaks, and has no public option to disable this. In Consul
     these requests are not always idempotent, for example when they check-and-set, create a session or fire an event.
+    It also keeps aiohttp from repeating a blocking query unchanged: see `Delivery.stop_blocking`.
     """
 
     def __init__(self, *arguments: Any, **kwargs: Any) -> None:
