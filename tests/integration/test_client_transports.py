@@ -24,6 +24,10 @@ WATCH = "/v1/kv/held?dc=east&index=5&wait=60s"
 POLL = "/v1/kv/held?dc=east"
 
 
+def no_instances(index):
+    return b"HTTP/1.1 200 OK\r\nConnection: close\r\nX-Consul-Index: %d\r\nContent-Length: 2\r\n\r\n[]" % index
+
+
 class Server:
     """Answers with `answers` in turn, then with OK. Targets with `held` in them wait for `released`."""
 
@@ -120,6 +124,25 @@ async def test_blocking_query_does_not_wait_when_it_is_resent(connect, server, t
     server.answers = [OK, b""]
     assert [(await client.ask("GET", target)).status for _ in range(2)] == [200, 200]
     assert server.seen == [target, target, resent]
+
+
+@pytest.mark.parametrize("path", ["/v1/health/service/web", "/v1/health/connect/web"])
+async def test_response_from_unloaded_view_is_replaced_by_plain_read(connect, server, path):
+    """Consul 1.16.4 responds like this for a healthy service if `wait` ends before the service's view has loaded."""
+    server.answers = [no_instances(index=1)]
+    reply = await connect().ask("GET", f"{path}?passing&index=5&wait=1ms")
+    assert reply.body == b"true"
+    assert server.seen == [f"{path}?passing&index=5&wait=1ms", f"{path}?passing"]
+
+
+@pytest.mark.parametrize(
+    ("target", "index"),
+    [("/v1/health/service/web?index=5", 6), ("/v1/health/service/web", 1), ("/v1/session/list?index=1", 1)],
+)
+async def test_other_empty_responses_are_final(connect, server, target, index):
+    server.answers = [no_instances(index)]
+    assert (await connect().ask("GET", target)).json() == []
+    assert server.seen == [target]
 
 
 async def test_connect_failure_marks_write_as_unsent(connect):

@@ -126,10 +126,10 @@ class Delivery:
         return pause_s
 
     def stop_blocking(self) -> bool:
-        """Prepare to send a read again after its connection broke. Return whether that changes the target.
+        """Prepare to send a read again as a plain read. Return whether that changes the target.
 
-        The agent may have restarted with a lower index. It would then hold a blocking query until its `wait` is over,
-        whatever changes.
+        If the connection broke, the agent may have restarted with a lower index. It would then hold a blocking query
+        until its `wait` is over, whatever changes.
         """
         previous_target, self.target = self.target, without_blocking(self.target)
         return self.target != previous_target
@@ -138,6 +138,8 @@ class Delivery:
         """Return how long to wait before retrying the request, or None if this response is final."""
         if _is_denied(reply) and (headers := self._connection.headers | self._own_headers) != self.headers:
             self.headers = headers  # the token was replaced while the request was on its way
+            return self._prepare_retry(0)
+        if _may_be_unloaded_view(self.target, reply) and self.stop_blocking():
             return self._prepare_retry(0)
         if not _is_rate_limited(reply):
             return None
@@ -200,6 +202,14 @@ def _is_denied(reply: Reply) -> bool:
     if reply.status == HTTPStatus.INTERNAL_SERVER_ERROR:
         return _reply_has_error_code(reply, ErrorCode.UNKNOWN_TOKEN)
     return reply.status == HTTPStatus.FORBIDDEN
+
+
+def _may_be_unloaded_view(target: str, reply: Reply) -> bool:
+    """Return whether a response could be what Consul sends when `wait` ends before a service's view has loaded.
+
+    That response has no instances and index 1, whatever the catalog holds. A plain read does not use the view.
+    """
+    return reply.index == 1 and target.startswith(("/v1/health/service/", "/v1/health/connect/"))
 
 
 def _is_rate_limited(reply: Reply) -> bool:
