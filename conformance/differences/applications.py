@@ -92,11 +92,15 @@ class Observations:
     last_pause: tuple[float, Outcome] | None = None
     """When a paused server last resumed, and the outcome of that event."""
 
-    def outcome_of_query(self, started_at: float) -> Outcome:
-        """Return the outcome that a late response belongs to. A query that a pause delayed can end events later."""
+    def outcome_of_query(self, started_at: float, limit_s: float) -> Outcome:
+        """Return the outcome that a late response belongs to.
+
+        A paused server starts a query's wait when it resumes, so that query can end events later. It belongs to the
+        pause only if it is on time when counted from then.
+        """
         if self.last_pause is not None:
             resumed_at, outcome = self.last_pause
-            if started_at < resumed_at:
+            if started_at < resumed_at and now() - resumed_at <= limit_s:
                 return outcome
         return self.outcome
 
@@ -205,8 +209,9 @@ class Applications:
             except Failed as error:
                 await self._note_error(self._seen.outcome.read_errors, error)
                 continue
-            if (took_s := now() - started_at) > wait_s * 17 / 16 + self._seen.late_after_s:
-                outcome = self._seen.outcome_of_query(started_at)
+            limit_s = wait_s * 17 / 16 + self._seen.late_after_s
+            if (took_s := now() - started_at) > limit_s:
+                outcome = self._seen.outcome_of_query(started_at, limit_s)
                 outcome.late_responses.append(f"{watcher}: {took_s:.1f} s for wait={wait_s}s")
             index = int(response.headers["x-consul-index"])
             previous_version, version = version, _version_in(response.body)
