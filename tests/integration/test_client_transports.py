@@ -4,6 +4,7 @@ import asyncio
 import inspect
 import socket
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, closing, suppress
 from functools import partial
@@ -124,6 +125,15 @@ async def test_blocking_query_does_not_wait_when_it_is_resent(connect, server, t
     server.answers = [OK, b""]
     assert [(await client.ask("GET", target)).status for _ in range(2)] == [200, 200]
     assert server.seen == [target, target, resent]
+
+
+async def test_blocking_queries_that_break_at_once_do_not_spin(connect, server):
+    client = connect()
+    server.answers = [OK, b"", OK, b""]
+    started_at = time.monotonic()
+    for _ in range(3):
+        await client.ask("GET", "/v1/kv/lock?index=5&wait=60s")
+    assert time.monotonic() - started_at >= 2 * delivery.RESEND_AFTER_S - 0.01  # timers may fire slightly early
 
 
 @pytest.mark.parametrize("path", ["/v1/health/service/web", "/v1/health/connect/web"])

@@ -163,7 +163,7 @@ class AiohttpTransport:
                     if (retry_delay_s := delivery.pause_after(reply)) is None:
                         return SEEN_CHANGES.note(delivery.method, target, body, reply)
                 except _TargetChanged:
-                    continue
+                    retry_delay_s = delivery.pause_before_resend_s()
                 except (aiohttp.ClientError, TimeoutError) as error:
                     self._check_open()
                     retry_delay_s = delivery.pause_after_failure(error)

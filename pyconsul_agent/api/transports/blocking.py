@@ -241,6 +241,7 @@ class HTTPTransport:
                 link.close()  # Consul has just closed the pooled connection
                 if delivery is not None and delivery.stop_blocking():
                     target = delivery.target
+                    time.sleep(delivery.pause_before_resend_s())
                 response = self._send_request(link, method, target, body)
             with response:
                 yield response

@@ -37,6 +37,8 @@ LAST_ATTEMPT_S = 0.1
 """The part of the timeout that is reserved for the last attempt after a 429."""
 POLL_S = 1.0
 """The polling interval for blocking queries that exceed the watch limit."""
+RESEND_AFTER_S = 0.25
+"""The minimum time from the start of a blocking query to the plain read that replaces it after a broken connection."""
 WARNING_INTERVAL_S = 60.0
 """The minimum interval between warnings that the watch limit has been reached."""
 _HANDSHAKE_EOF_ERRORS = (ConnectionResetError, ssl.SSLEOFError, ssl.SSLZeroReturnError)
@@ -133,6 +135,15 @@ class Delivery:
         """
         previous_target, self.target = self.target, without_blocking(self.target)
         return self.target != previous_target
+
+    def pause_before_resend_s(self) -> float:
+        """Return how long to pause after a blocking query's connection broke.
+
+        Callers repeat such queries without a pause. They would spin behind a proxy that passes only plain reads.
+        """
+        now = boot_clock.now()
+        left_s = math.inf if self._deadline is None else self._deadline - now
+        return max(min(self._started_at + RESEND_AFTER_S - now, left_s / 2), 0)
 
     def pause_after(self, reply: Reply) -> float | None:
         """Return how long to wait before retrying the request, or None if this response is final."""

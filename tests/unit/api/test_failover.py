@@ -93,6 +93,16 @@ def test_blocking_query_keeps_deadline_across_token_change(clock, tmp_path):
     assert delivery.target == f"{KEY}?index=7&wait=1ms"
 
 
+@pytest.mark.parametrize(
+    ("timeout", "elapsed_s", "pause_s"),
+    [(None, 0, 0.25), (15, 0.125, 0.125), (15, 3, 0), (0.125, 0, 0.0625), (1, 2, 0)],
+)
+def test_resend_pauses_only_after_early_break_and_within_timeout(clock, timeout, elapsed_s, pause_s):
+    delivery = Delivery(with_fallbacks({}, "home"), Lanes(Limits()), "GET", WATCH, timeout)
+    clock.now += elapsed_s
+    assert delivery.pause_before_resend_s() == pause_s
+
+
 def test_total_outage_logs_one_switch_and_recovery(agents, caplog):
     caplog.set_level("INFO", "pyconsul_agent")
     for _ in range(20):
