@@ -121,13 +121,14 @@ class Channel:
 
     def has_received(self, incident: Incident) -> bool:
         """Return whether this receiver has been told of the problem in another receiver's incident."""
+        topic = topic_of(incident.problem)
+        own_incidents = (own for own in self._all_incidents() if topic_of(own.problem) == topic)
         if incident.resolved_at:  # a working receiver's own incident has been deleted by now
-            is_working = not self._is_stuck() and incident.id not in self._failed_ids
-            return is_working and is_watched(self.receiver, incident.problem.services)
+            was_refused = any(own.id in self._failed_ids and own.waiting_status == FIRING for own in own_incidents)
+            return not (self._is_stuck() or was_refused) and is_watched(self.receiver, incident.problem.services)
         return any(
             own.waiting_status != FIRING and not is_worse(incident.problem.severity, own.problem.severity)
-            for own in self._all_incidents()
-            if topic_of(own.problem) == topic_of(incident.problem)
+            for own in own_incidents
         )
 
     def _is_stuck(self) -> bool:
@@ -279,6 +280,8 @@ class Channel:
             elif self._now() < self._paused_until:
                 await sleep(max(self._paused_until - self._now(), RETRY_S))
             elif self._rate.take(self._now()):
+                # Among equals, a message that has failed goes first, because the heartbeat may be waiting for it.
+                pending_incidents.sort(key=lambda incident: incident.id not in self._failed_ids)
                 await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
                 await sleep(self._rate.wait_s(1))

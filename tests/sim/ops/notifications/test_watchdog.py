@@ -102,8 +102,31 @@ def test_heartbeat_resumes_before_a_recovered_receiver_has_its_whole_backlog():
 
 
 @pytest.mark.gate
+def test_heartbeat_resumes_before_older_incidents_that_got_worse_during_an_outage():
+    async def scenario(office):
+        for number in range(10):
+            await office.register(office.n1, f"web{number}", "warning")
+        await office.until_sent(10)
+        office.response = "503 Unavailable"
+        await office.register(office.n1, "db", "critical")
+        await asyncio.sleep(10)
+        for number in range(10):
+            await office.set(office.n1, f"web{number}", "fail")
+        await asyncio.sleep(RETRY_S_MAX)
+        office.response, office.response_delay_s = "200 OK", 9
+        await office.until_sent(11)
+        assert await is_beating(office)
+        assert len(office.messages) < 21
+        await office.until_sent(21)
+        await asyncio.sleep(30)
+
+    on_one_server(scenario, QUICK)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("receivers", [[QUICK], [QUICK, {**QUICK, "url": f"{URL}/second"}]], ids=["one", "two"])
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended):
+def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended, receivers):
     async def scenario(office):
         office.refused_name = "db"
         await office.register(office.n1, "db", "critical")
@@ -122,7 +145,7 @@ def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended):
         await asyncio.sleep(RETRY_S_MAX)
         assert await is_beating(office)
 
-    on_one_server(scenario, QUICK)
+    on_one_server(scenario, *receivers)
 
 
 @pytest.mark.gate
