@@ -83,7 +83,7 @@ class Channel:
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
         self._failed_ids: set[str] = set()
-        """The incidents whose messages failed while the receiver seemed to work, until they are delivered."""
+        """The incidents whose messages failed while the receiver seemed to work, until a delivery or an outage."""
         self._working_term = 0
         """The last term in which this server, as the leader, had no stored message waiting, or delivered one."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
@@ -280,8 +280,6 @@ class Channel:
             elif self._now() < self._paused_until:
                 await sleep(max(self._paused_until - self._now(), RETRY_S))
             elif self._rate.take(self._now()):
-                # Among equals, a message that has failed goes first, because the heartbeat may be waiting for it.
-                pending_incidents.sort(key=lambda incident: incident.id not in self._failed_ids)
                 await self._deliver(outbox, outbox.ordered(pending_incidents))
             else:
                 await sleep(self._rate.wait_s(1))
@@ -302,6 +300,8 @@ class Channel:
             reason = str(error)
             if self._error is None:  # further failures in a row show an outage, not a message that is refused
                 self._failed_ids.add(pending[0].id)
+            elif pending[0].id not in self._failed_ids and not 400 <= error.status < 500:
+                self._failed_ids.clear()  # other messages fail too, so the earlier one was not singled out
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s

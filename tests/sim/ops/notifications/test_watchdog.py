@@ -124,6 +124,24 @@ def test_heartbeat_resumes_before_older_incidents_that_got_worse_during_an_outag
 
 
 @pytest.mark.gate
+def test_refused_message_does_not_delay_older_incidents_that_get_worse():
+    async def scenario(office):
+        for number in range(10):
+            await office.register(office.n1, f"web{number}", "warning")
+        await office.until_sent(10)
+        office.refused_name = "db"
+        await office.register(office.n1, "db", "critical")
+        await asyncio.sleep(10)
+        for number in range(10):
+            await office.set(office.n1, f"web{number}", "fail")
+        await office.until_sent(11)
+        await asyncio.sleep(1)
+        assert sum(message["Severity"] == "critical" for message in office.messages) == 10
+
+    on_one_server(scenario, QUICK)
+
+
+@pytest.mark.gate
 @pytest.mark.parametrize("receivers", [[QUICK], [QUICK, {**QUICK, "url": f"{URL}/second"}]], ids=["one", "two"])
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended, receivers):
