@@ -30,8 +30,9 @@ class Office:
         self.heartbeats = []
         self.response = "200 OK"
         self.response_delay_s = 0
-        self.refused_name = None
-        """Messages about this service or node get 400."""
+        self.refused_prefix = None
+        """Messages about a service or node whose name starts with this get the response `refusal`."""
+        self.refusal = "400 Bad Request"
 
     async def serve(self, reader, writer):
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
@@ -44,8 +45,8 @@ class Office:
             self.heads.append((self.now(), head))
             if self.response_delay_s:
                 await asyncio.sleep(self.response_delay_s)
-            if self.refused_name and json.loads(body)["Name"] == self.refused_name:
-                response = "400 Bad Request"
+            if self.refused_prefix and json.loads(body)["Name"].startswith(self.refused_prefix):
+                response = self.refusal
             if response == "200 OK" and (message := json.loads(body)) not in self.messages:
                 self.messages.append(message)
         writer.write(f"HTTP/1.1 {response}\r\nContent-Length: 0\r\n\r\n".encode())

@@ -83,7 +83,7 @@ class Channel:
         """The incident for a cluster that cannot write. It cannot be stored in Raft."""
         self._error: str | None = None
         self._failed_ids: set[str] = set()
-        """The incidents whose messages failed while the receiver seemed to work, until a delivery or an outage."""
+        """The incidents whose messages failed while the receiver seemed to work, while they are next in line."""
         self._working_term = 0
         """The last term in which this server, as the leader, had no stored message waiting, or delivered one."""
         self._groups: Mapping[Topic, Sequence[Condition]] = {}
@@ -300,19 +300,19 @@ class Channel:
             reason = str(error)
             if self._error is None:  # further failures in a row show an outage, not a message that is refused
                 self._failed_ids.add(pending[0].id)
-            elif pending[0].id not in self._failed_ids and not 400 <= error.status < 500:
-                self._failed_ids.clear()  # other messages fail too, so the earlier one was not singled out
             if reason != self._error:
                 sender.log.warn("failed to send a notification", receiver=self.receiver.label, error=reason)
             self._error, self._paused_until = reason, self._now() + error.retry_after_s
             await sleep(outbox.record_failure(pending[0], error))
             return
         self._error = None
-        self._failed_ids &= {incident.id for incident in self._all_incidents()}
-        self._failed_ids -= {incident.id for incident in pending[:count]}
         if not is_in_memory:
             self._working_term = sender.term()
         outbox.record_delivery()
+        # A failed message that now only waits for its turn says nothing about the receiver.
+        sent_ids = {incident.id for incident in pending[:count]}
+        unsent = [incident for incident in _waiting_incidents(self._all_incidents()) if incident.id not in sent_ids]
+        self._failed_ids &= {incident.id for incident in outbox.ordered(unsent)[:1]}
         try:
             for incident in pending[:count]:
                 await self._mark_delivered(incident, is_in_memory=is_in_memory)

@@ -102,12 +102,13 @@ def test_heartbeat_resumes_before_a_recovered_receiver_has_its_whole_backlog():
 
 
 @pytest.mark.gate
-def test_heartbeat_resumes_before_older_incidents_that_got_worse_during_an_outage():
+@pytest.mark.parametrize("response", ["503 Unavailable", "404 Not Found", "429 Too Many Requests"])
+def test_heartbeat_resumes_before_older_incidents_that_got_worse_during_an_outage(response):
     async def scenario(office):
         for number in range(10):
             await office.register(office.n1, f"web{number}", "warning")
         await office.until_sent(10)
-        office.response = "503 Unavailable"
+        office.response = response
         await office.register(office.n1, "db", "critical")
         await asyncio.sleep(10)
         for number in range(10):
@@ -129,7 +130,7 @@ def test_refused_message_does_not_delay_older_incidents_that_get_worse():
         for number in range(10):
             await office.register(office.n1, f"web{number}", "warning")
         await office.until_sent(10)
-        office.refused_name = "db"
+        office.refused_prefix = "db"
         await office.register(office.n1, "db", "critical")
         await asyncio.sleep(10)
         for number in range(10):
@@ -146,7 +147,7 @@ def test_refused_message_does_not_delay_older_incidents_that_get_worse():
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended, receivers):
     async def scenario(office):
-        office.refused_name = "db"
+        office.refused_prefix = "db"
         await office.register(office.n1, "db", "critical")
         await asyncio.sleep(10)
         if has_ended:
@@ -159,11 +160,32 @@ def test_accepted_warnings_do_not_hide_a_refused_critical_message(has_ended, rec
             await asyncio.sleep(11)
         assert ("firing", "service", "web0") in office.sent()
         assert office.heartbeats == heartbeats
-        office.refused_name, office.response_delay_s = None, 0
+        office.refused_prefix, office.response_delay_s = None, 0
         await asyncio.sleep(RETRY_S_MAX)
         assert await is_beating(office)
 
     on_one_server(scenario, *receivers)
+
+
+@pytest.mark.gate
+def test_accepted_warnings_do_not_hide_two_critical_messages_that_fail_slowly():
+    async def scenario(office):
+        office.refused_prefix, office.refusal, office.response_delay_s = "db", "500 Error", 3
+        await office.register(office.n1, "db1", "critical")
+        await office.register(office.n1, "db2", "critical")
+        await asyncio.sleep(10)
+        assert not await is_beating(office)
+        heartbeats = list(office.heartbeats)
+        for number in range(10):
+            await office.register(office.n1, f"web{number}", "warning")
+            await asyncio.sleep(21)
+        assert ("firing", "service", "web0") in office.sent()
+        assert office.heartbeats == heartbeats
+        office.refused_prefix, office.response_delay_s = None, 0
+        await asyncio.sleep(RETRY_S_MAX)
+        assert await is_beating(office)
+
+    on_one_server(scenario, QUICK)
 
 
 @pytest.mark.gate
