@@ -53,19 +53,20 @@ class RestoreRecord:
             async with self._monitoring.restoring(meta.index):
                 with self._core.history.restoring():
                     yield backup
-                try:
-                    with acting_as(restore_note(actor, meta.id)):
-                        await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
-                except ConsulError as error:  # the restore itself is committed
-                    self._log.warn(
-                        "cannot record in the journal who restored the snapshot", actor=actor, error=str(error)
-                    )
+                await self._note_actor(actor, request, meta)
         finally:
             # Announce it last: the agents now remove the revived instances, which must already be marked as such.
             # A restore can also fail after it has replaced the state, as when leadership is lost right after the
             # commit. The agents must then sync just the same.
             if self._core.store.generation != generation:
                 self._core.lan.user_event(RESTORED_EVENT, b"")
+
+    async def _note_actor(self, actor: str, request: SnapshotRequest, meta: SnapshotMeta) -> None:
+        try:
+            with acting_as(restore_note(actor, meta.id)):
+                await propose(self._core.raft, CommandType.TXN, TxnRequest(datacenter=request.datacenter))
+        except ConsulError as error:  # the restore itself is committed
+            self._log.warn("cannot record in the journal who restored the snapshot", actor=actor, error=str(error))
 
     async def _save_backup(self) -> str:
         name = self._core.config.node_name

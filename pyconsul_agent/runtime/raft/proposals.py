@@ -43,6 +43,8 @@ _ATTRIBUTION: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", d
 def acting_as(actor: str, *, forgets: bytes = b"") -> Iterator[None]:
     """Attribute commands proposed in this block, or by tasks started in it, to `actor`
     (`wire.raft.encode_journal_note`).
+
+    Do not await in this block directly in an asynchronous generator, which may be finalized in another context.
     """
     context_token = _ATTRIBUTION.set((actor, forgets))
     try:

@@ -158,7 +158,7 @@ def make_repeatable(world, monkeypatch):
 
 SEEDS = [
     *seed_params([6, 7, 8], pytest.mark.gate, long=60),
-    *seed_params([9, 11, 1015, 21510498, 28785592], pytest.mark.heavy, long=0),
+    *seed_params([9, 11, 1015, 21510498, 28785592, 838228852], pytest.mark.heavy, long=0),
 ]
 
 
