@@ -10,7 +10,8 @@ from conformance.differences.outages import CLIENT, SERVERS, Scenario
 from pyconsul_agent.sim.world import World
 from tests.support.tiers import seed_params
 
-pytestmark = pytest.mark.parametrize("seed", seed_params([1], pytest.mark.heavy, long=10))
+pytestmark = pytest.mark.parametrize("seed", seed_params([1, 7], pytest.mark.heavy, long=10))
+"""With seed 7, a late lookup moves the client to a server to which it has no connection yet."""
 
 LATE_LOOKUP = f"at {CLIENT}: DNS: no response"
 """A resolver waits only 5 s, which both faults can exceed once."""

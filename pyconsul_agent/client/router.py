@@ -263,6 +263,7 @@ class Router:
         self._list.mark_failed(server)
         if has_code(error, ErrorCode.IO_TIMEOUT):
             self._timed_out_at = self._clock.monotonic()
+            self._pool.check_connection(server)  # the leader contact now asks another server, so it would not notice
         if _is_own_connection_lost(error) or isinstance(error, ServerStopping):
             self._list.deprioritize(server)
         if _is_server_specific(error):

@@ -220,6 +220,11 @@ class RPCPool:
             return nullcontext()
         return self._liveness[session].expecting_reply()
 
+    def check_connection(self, server: ServerAddress) -> None:
+        """Check the connection to a server, because a call on it has timed out."""
+        if (session := self._sessions.get(server)) is not None:
+            self._liveness[session].check()
+
     def is_silent(self, server: ServerAddress, since: float) -> bool:
         """Return whether the connection to a server is missing, or has carried nothing since this monotonic time."""
         session = self._sessions.get(server)
