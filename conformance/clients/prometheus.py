@@ -78,7 +78,7 @@ def query_api(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
     try:
         with urlopen(f"http://{address}:{PORT}/api/v1/{path}?{urlencode(arguments)}", timeout=5) as reply:
             return json.load(reply)["data"]
-    except (OSError, HTTPException, ValueError):
+    except OSError, HTTPException, ValueError:
         return None
 
 

@@ -70,7 +70,7 @@ class BusyApplications:
                 with contextlib.closing(writer):
                     writer.write(encode(api.address, "PUT", path, b"%d" % value, token=api.token, keep_alive=True))
                     return (await read_response(reader)).status == 200
-        except (NetError, OSError, ValueError):
+        except NetError, OSError, ValueError:
             return False
 
     async def _use_tokens(self) -> None:

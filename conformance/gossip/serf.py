@@ -98,7 +98,7 @@ class Serf:
         """Return the agent's view of the pool."""
         try:
             rows = json.loads(await self.command("members", "-format=json"))["members"]
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             return {}
         return {row["name"]: (row["status"], row["addr"], tuple(sorted(row["tags"].items()))) for row in rows}
 

@@ -162,7 +162,7 @@ class ScenarioAgent(AgentProcess):
     def _shows(self, path: str, text: bytes, headers: Mapping[str, str]) -> bool:
         try:
             answer = send(self.endpoint, Exchange(path=path, headers=headers, timeout_s=5))
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
         return answer.status == 200 and text in answer.body
 

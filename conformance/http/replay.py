@@ -76,7 +76,7 @@ class Run:
                 self._agents[self._first].endpoint, Exchange(path="/v1/agent/self", headers=headers)
             )
             return int(parse_json(answer.body.decode())["Stats"]["raft"]["last_log_index"])
-        except (OSError, http.client.HTTPException, ValueError, KeyError, TypeError):
+        except OSError, http.client.HTTPException, ValueError, KeyError, TypeError:
             return 0
 
     def steps(self) -> Iterator[Observed | None]:

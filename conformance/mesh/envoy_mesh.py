@@ -135,7 +135,7 @@ class Mesh:
             connection.request(method, path, headers=headers)
             answer = connection.getresponse()
             return answer.read().decode() if answer.status == 200 else str(answer.status)
-        except (ConnectionError, http.client.HTTPException):
+        except ConnectionError, http.client.HTTPException:
             return REFUSED
         finally:
             connection.close()

@@ -253,7 +253,7 @@ def fetch(
         connection.request("GET", path, headers=headers or {})
         response = connection.getresponse()
         return response.read().decode() if response.status == 200 else str(response.status)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return CLOSED
     finally:
         connection.close()

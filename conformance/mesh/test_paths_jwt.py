@@ -83,7 +83,7 @@ class Walk:
                     client.putheader(name, value)
                 client.endheaders()
                 return str(client.getresponse().status)
-            except (ConnectionError, http.client.HTTPException):
+            except ConnectionError, http.client.HTTPException:
                 return REFUSED
 
     def expect(self, step: str, *rows: tuple[str, Headers, str], port: int = API) -> None:

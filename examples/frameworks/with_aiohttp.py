@@ -31,7 +31,7 @@ async def price(request: web.Request) -> web.Response:
     try:
         async with request.app[HTTP].get(PRICING_URL, raise_for_status=True) as response:
             return web.json_response(await response.json())
-    except (ClientError, TimeoutError):
+    except ClientError, TimeoutError:
         return web.json_response({"detail": "pricing is unavailable"}, status=503)
 
 

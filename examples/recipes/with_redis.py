@@ -23,7 +23,7 @@ def redis_for(consul: sync.Consul, service: str, tag: str = "", **options: Any) 
                 self.host, self.port = address
             try:
                 super().connect()
-            except (redis.ConnectionError, redis.TimeoutError):
+            except redis.ConnectionError, redis.TimeoutError:
                 consul.pick(service, tag=tag, avoid=address)
                 raise
 

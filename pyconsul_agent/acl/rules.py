@@ -243,7 +243,7 @@ def json_to_hcl_items(text: str) -> Sequence[Item]:
         document = json.loads(strict_json, object_pairs_hook=_pairs_to_block)
     except json.JSONDecodeError as error:
         raise DecodeError(f"At {error.lineno}:{error.colno}: {error.msg}") from None
-    except (RecursionError, ValueError):
+    except RecursionError, ValueError:
         raise DecodeError("the rules are nested too deeply, or contain a number that is too long") from None
     return _flatten(document, 0).items
 

@@ -28,7 +28,7 @@ class Caller(Protocol):
 class Subscriber(Protocol):
     """Subscribes to event streams from the servers. Implemented by client agents."""
 
-    def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes]:
         """Yield encoded events for as long as a server sends them.
 
         Raises NotOffered if no server supports subscriptions, or GRPCError with the status that ended the stream.

@@ -79,7 +79,7 @@ def read_job(value: bytes | None) -> Job:
         raise DecodeError("arguments of a remote exec job are not strings")
     try:
         script_bytes = base64.b64decode(script, validate=True) if isinstance(script, str) else b""
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise DecodeError("the script of a remote exec job is not valid base64") from None
     if isinstance(command, str) and "\0" in command:
         raise DecodeError("the command of a remote exec job contains a NUL character")

@@ -176,7 +176,7 @@ class Client(AwaitedCalls):
 
     def watch(
         self, read: Callable[P, Coroutine[Any, Any, T]], /, *arguments: P.args, **named: P.kwargs
-    ) -> AsyncGenerator[T, None]:
+    ) -> AsyncGenerator[T]:
         """Yield the result of a read immediately and after each change.
 
         For example: `async for nodes in consul.watch(consul.catalog.nodes)`.
@@ -321,7 +321,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         super().__init__(caller)
         self.kv: BlockingKV = BlockingKV(caller)
 
-    def watch(self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T, None, None]:
+    def watch(self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T]:
         """Yield the result of a read immediately and after each change.
 
         For example: `for nodes in consul.watch(consul.catalog.nodes)`.

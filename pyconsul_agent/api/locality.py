@@ -27,5 +27,5 @@ def is_local_agent(connection: Connection) -> bool:
     try:
         ipaddress.ip_address(host)
         return can_listen_on(host)
-    except (ValueError, OSError):  # a name, or a system without IPv6
+    except ValueError, OSError:  # a name, or a system without IPv6
         return False

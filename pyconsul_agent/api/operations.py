@@ -77,9 +77,9 @@ class Watching(Protocol[P, R]):
     """The static type of a method decorated with `watching` or `following`."""
 
     @overload
-    def __get__(self, instance: Group[Blocking], owner: Any, /) -> Callable[P, Generator[R, None, None]]: ...
+    def __get__(self, instance: Group[Blocking], owner: Any, /) -> Callable[P, Generator[R]]: ...
     @overload
-    def __get__(self, instance: object, owner: Any, /) -> Callable[P, AsyncGenerator[R, None]]: ...
+    def __get__(self, instance: object, owner: Any, /) -> Callable[P, AsyncGenerator[R]]: ...
 
 
 class Series(Protocol[R]):
@@ -118,10 +118,10 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
 def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]:
     """Turn a method that returns a custom Series into a generator of its values."""
 
-    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
+    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T]:
         return awaited_values(build(self, *arguments, **kwargs))
 
-    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T]:
         return blocking_values(build(self, *arguments, **kwargs))
 
     return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True, builds_call=False))
@@ -130,10 +130,10 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
 def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
     """Turn a method that builds a call into a generator that watches the call's result."""
 
-    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T, None]:
+    def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T]:
         return awaited_values(Watch(self._caller, build(self, *arguments, **kwargs)))
 
-    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T, None, None]:
+    def blocking(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> Generator[T]:
         return blocking_values(Watch(self._caller, build(self, *arguments, **kwargs)))
 
     return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True))
@@ -148,7 +148,7 @@ def _attach_blocking(
     """
     signature = inspect.signature(build)
     value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
-    return_types = (AsyncGenerator[value, None], Generator[value, None, None]) if is_watch else (value, value)
+    return_types = (AsyncGenerator[value], Generator[value]) if is_watch else (value, value)
     for method, result in zip((async_method, blocking), return_types, strict=True):
         functools.update_wrapper(method, build)
         method.__signature__ = signature.replace(return_annotation=result)
@@ -169,13 +169,13 @@ def call_of(method: Callable[..., Any], /, *arguments: Any, **kwargs: Any) -> Ca
     return call
 
 
-async def awaited_values(watch: Series[T]) -> AsyncGenerator[T, None]:
+async def awaited_values(watch: Series[T]) -> AsyncGenerator[T]:
     """Yield a watch's values from an async generator."""
     while True:
         yield await watch.next()
 
 
-def blocking_values(watch: Series[T]) -> Generator[T, None, None]:
+def blocking_values(watch: Series[T]) -> Generator[T]:
     """Yield a watch's values from a blocking generator."""
     while True:
         yield run_blocking(watch.next())

@@ -48,7 +48,7 @@ class Reply:
         """Decode the body as JSON. Raises APIError if it is not valid JSON."""
         try:
             return json.loads(self.body)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             preview = "got a web page instead" if self.body.lstrip().startswith(b"<") else repr(self.body[:200])
             raise APIError(f"expected JSON in the response with status {self.status}: {preview}", self.status) from None
 

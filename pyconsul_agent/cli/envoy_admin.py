@@ -60,7 +60,7 @@ class EnvoyAdmin:
             ) from None
         try:
             document = json.loads(body) if status == http.client.OK else None
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         if not isinstance(document, dict):
             raise Failure(

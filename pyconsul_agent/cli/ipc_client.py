@@ -104,7 +104,7 @@ class IPCClient:
             try:
                 self._read_header()
                 yield decode_body(LogRecord, self._read_value()).log
-            except (IPCError, DecodeError):
+            except IPCError, DecodeError:
                 return
 
     def stop(self) -> None:

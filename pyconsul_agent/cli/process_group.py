@@ -80,7 +80,7 @@ class ProcessGroup:
         """Send a signal to every process in the group. Return False if no process could be signaled."""
         try:
             os.killpg(self.pid, number)
-        except (ProcessLookupError, PermissionError):
+        except ProcessLookupError, PermissionError:
             return False
         return True
 

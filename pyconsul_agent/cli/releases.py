@@ -259,7 +259,7 @@ def previous_program() -> list[str]:
     """Return the command that runs the release from before the last upgrade. It is empty if there was no upgrade."""
     try:
         return [str(word) for word in json.loads((RELEASES_DIR / PREVIOUS_FILE).read_bytes())]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 

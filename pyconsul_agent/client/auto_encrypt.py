@@ -153,7 +153,7 @@ class AutoEncrypt:
         for failures in itertools.count():
             yield backoff_s(failures, 1.0, BACKOFF_S_MAX) * self._random.uniform(1.0, 1.25)
 
-    async def _iter_candidate_servers(self) -> AsyncGenerator[str, None]:
+    async def _iter_candidate_servers(self) -> AsyncGenerator[str]:
         """Yield the servers to ask. For a renewal, live members come first, as the configured ones may be gone."""
         members = self._members() if self._expires_at_s else ()
         alive_addresses = [

@@ -41,7 +41,7 @@ class StreamingClient:
         self._servers_without_grpc: dict[ServerAddress, float] = {}
         self._pool: GRPCPool | None = None
 
-    async def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    async def subscribe(self, request: SubscribeRequest) -> AsyncGenerator[bytes]:
         """Yield the messages of a subscription. Raises NoServers, NotOffered, or GRPCError with the final status."""
         failure: RPCError | None = None
         has_received = False
@@ -108,7 +108,7 @@ class StreamingClient:
         }
         return [server for server in self._servers() if server not in self._servers_without_grpc]
 
-    def _subscribe_at(self, server: ServerAddress, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    def _subscribe_at(self, server: ServerAddress, request: SubscribeRequest) -> AsyncGenerator[bytes]:
         return self._connections().call(server, subscribe.PATH, subscribe.REQUEST.encode(request))
 
     def _connections(self) -> GRPCPool:

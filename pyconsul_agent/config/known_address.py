@@ -25,7 +25,7 @@ def stored_address(files: Files, data_dir: str) -> KnownAddress | None:
         data = files.read(f"{data_dir}/{ADDRESS_FILE}", bytes_max=FILE_BYTES_MAX)
         address = msgspec.json.decode(data, type=KnownAddress)
         ip_network((address.ip, address.prefix_length), strict=False)
-    except (OSError, ValueError, msgspec.DecodeError):
+    except OSError, ValueError, msgspec.DecodeError:
         return None
     return address
 

@@ -253,7 +253,7 @@ class Instance:
             try:
                 async with timeout(ATTEMPT_TIMEOUT_S):
                     reply = await self._agent.delegate.call(HEALTH_NODE_CHECKS, request)
-            except (RPCError, NetError, TimeoutError):
+            except RPCError, NetError, TimeoutError:
                 await sleep(RETRY_DELAY_S)
                 continue
             if may_be_hidden or any(

@@ -77,7 +77,7 @@ class _Child:
         try:
             self._pidfd = os.pidfd_open(popen.pid)
             self._loop.add_reader(self._pidfd, self._reap_if_exited)
-        except (AttributeError, OSError):  # this Python or kernel does not support pidfd
+        except AttributeError, OSError:  # this Python or kernel does not support pidfd
             self._pidfd = -1
             self._reap_if_exited()
 
@@ -86,7 +86,7 @@ class _Child:
     def _on_readable(self) -> None:
         try:
             data = os.read(self._output_fd, READ_BYTES)
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:
             data = b""
@@ -115,7 +115,7 @@ class _Child:
         assert self._popen.stdin is not None
         try:
             self._stdin = self._stdin[os.write(self._popen.stdin.fileno(), self._stdin) :]
-        except (BlockingIOError, InterruptedError):
+        except BlockingIOError, InterruptedError:
             return
         except OSError:  # the child has stopped reading its input
             self._stdin = memoryview(b"")

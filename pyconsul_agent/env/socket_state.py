@@ -32,7 +32,7 @@ def unacknowledged_bytes(transport: asyncio.BaseTransport) -> int:
         return 0
     try:
         count = fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4))
-    except (OSError, ValueError):  # another system, or a socket that has just closed
+    except OSError, ValueError:  # another system, or a socket that has just closed
         return 0
     return int.from_bytes(count, sys.byteorder)
 

@@ -104,7 +104,7 @@ def _describe_key(first_chunk: bytes) -> str:
             while unpacker.unpack() != name:
                 unpacker.skip()
         key = unpacker.unpack()
-    except (msgpack.UnpackException, ValueError):
+    except msgpack.UnpackException, ValueError:
         return UNKNOWN_KEY
     return f"key {key.decode('utf-8', 'replace')!r}" if isinstance(key, bytes) else UNKNOWN_KEY
 

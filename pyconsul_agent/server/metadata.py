@@ -82,7 +82,7 @@ class MetadataTable(Generic[ValueT]):
         """Return the value of a row's text, or None if it is unreadable."""
         try:
             return self.codec.decode(text)
-        except (ValueError, DecodeError):  # a finding reports the row: see `metadata_tables.unreadable_rows`
+        except ValueError, DecodeError:  # a finding reports the row: see `metadata_tables.unreadable_rows`
             return None
 
     def get(self, tables: Tables, row_id: str = "") -> ValueT | None:

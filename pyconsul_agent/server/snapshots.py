@@ -184,7 +184,7 @@ class Snapshots:
             known_leader=bool(self._leadership.leader_address), last_contact=duration(last_contact_s or 0.0)
         )
 
-    async def _stream_archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes, None]:
+    async def _stream_archive(self, source: SnapshotSource, secret: str) -> AsyncGenerator[bytes]:
         """Yield the archive in pieces, packed on the worker on demand. The caller is reauthorized for each piece."""
         archive = write_archive(source.meta, source.chunks(), self._wall_ns() // NANOSECONDS_PER_SECOND)
         while chunk := await self._worker(lambda: _next_archive_chunk(archive)):

@@ -29,7 +29,7 @@ class ArchiveStream:
     A plain generator is not enough: if it is closed before its first step, its cleanup code never runs.
     """
 
-    def __init__(self, chunks: AsyncGenerator[bytes, None], close: Callable[[], Awaitable[None]]) -> None:
+    def __init__(self, chunks: AsyncGenerator[bytes], close: Callable[[], Awaitable[None]]) -> None:
         self._chunks = chunks
         self._close = close
         self._closed = False
@@ -63,7 +63,7 @@ class SnapshotAnswer(Record):
 def empty_archive() -> ArchiveStream:
     """Return an empty archive stream."""
 
-    async def pieces() -> AsyncGenerator[bytes, None]:
+    async def pieces() -> AsyncGenerator[bytes]:
         no_chunks: tuple[bytes, ...] = ()
         for chunk in no_chunks:
             yield chunk

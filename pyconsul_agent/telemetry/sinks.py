@@ -29,7 +29,7 @@ class StreamSink:
             self._stream.flush()
         except UnicodeEncodeError:
             self._write_ascii(text)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.lost += 1
 
     def _write_ascii(self, text: str) -> None:
@@ -37,7 +37,7 @@ class StreamSink:
         try:
             self._stream.write(text.encode("ascii", "backslashreplace").decode("ascii"))
             self._stream.flush()
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self.lost += 1
 
 

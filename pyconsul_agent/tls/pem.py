@@ -113,7 +113,7 @@ def read_ca_certificates(path: str, read: FileReader) -> list[bytes]:
         ca_certificates = certificates(text)
         if ca_certificates:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=b"".join(ca_certificates))
-    except (ValueError, ssl.SSLError):
+    except ValueError, ssl.SSLError:
         raise ValueError(f"{path} contains a damaged certificate") from None
     if not ca_certificates:
         raise _missing_block_error(path, "certificate", text)

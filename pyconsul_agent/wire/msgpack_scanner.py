@@ -78,7 +78,7 @@ class ValueScanner:
         try:
             unpacker.feed(head_bytes)
             unpacker.skip()
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             return 0
         size: int = unpacker.tell() - start_offset
         unpacker.read_bytes(len(head_bytes) - size)

@@ -151,7 +151,7 @@ class WholeValueCheck:
         try:
             unpacker.feed(data)
             unpacker.skip()
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             return False
         if unpacker.tell() == end:
             self._unpacker = unpacker

@@ -224,7 +224,7 @@ def decode_token(text: str) -> PeeringToken:
         raise ValueError(f"the token is longer than {TOKEN_CHARACTERS_MAX} characters")
     try:
         data = base64.b64decode("".join(text.split()), validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise ValueError("the token is not base64, or is truncated") from None
     try:
         return decode(PeeringToken, parse(data), lenient=True)

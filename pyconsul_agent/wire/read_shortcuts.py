@@ -173,6 +173,6 @@ def decode_key_reply(data: bytes) -> tuple[DirEntry | int, int] | None:
             create_index=create_index,
             modify_index=index,
         )
-    except (ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException):
+    except ValueError, TypeError, KeyError, AttributeError, msgpack.UnpackException:
         return None
     return entry, last_contact

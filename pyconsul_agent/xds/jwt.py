@@ -233,7 +233,7 @@ def _local_jwks(local: LocalJWKS) -> Document:
     try:
         text = base64.b64decode(local.jwks).decode("utf-8-sig")
         parsed_jwks = json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("JWKS is not base64-encoded UTF-8 JSON") from None
     if not (isinstance(parsed_jwks, dict) and isinstance(parsed_jwks.get("keys"), list) and parsed_jwks["keys"]):
         raise ValueError('JWKS has no list of "keys"')

@@ -38,7 +38,7 @@ def test_watchers_do_not_miss_second_of_two_rapid_changes(pairs, tmp_path):
                 connection.request("GET", f"/v1/health/service/web?index={index}&wait=10m", headers=TOKEN)
                 answer = connection.getresponse()
                 body = answer.read()
-            except (OSError, http.client.HTTPException):  # the agent has ended
+            except OSError, http.client.HTTPException:  # the agent has ended
                 break
             if answer.status == 200:
                 ports[place], index = json.loads(body)[0]["Service"]["Port"], answer.headers["X-Consul-Index"]

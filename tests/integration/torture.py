@@ -71,7 +71,7 @@ class Cluster:
             for agent in self.agents:
                 try:
                     address = agent.get("/v1/status/leader", timeout_s=2)
-                except (OSError, http.client.HTTPException):
+                except OSError, http.client.HTTPException:
                     continue
                 for candidate in self.agents:
                     if address == f"{candidate.ip}:8300":
@@ -199,7 +199,7 @@ class Torture:
                 begin = time.monotonic()
             query = "" if guard is None else f"?cas={guard}"
             status, body = agent.ask("PUT", f"/v1/kv/{key}{query}", value.encode(), timeout_s=12)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             time.sleep(0.1)
         is_answered = status == 200
         return Write(

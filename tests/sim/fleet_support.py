@@ -29,7 +29,7 @@ async def accepted_credentials(site, disk, server=None):
         accepted.add("token")
     try:
         streams = await connect(site, server, disk.grant.trust, disk.grant.certificate, disk.key)
-    except (ConsulError, ssl.SSLError, ConnectionError):
+    except ConsulError, ssl.SSLError, ConnectionError:
         return accepted
     if not await is_cut(streams):
         accepted.add("certificate")

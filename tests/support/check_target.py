@@ -31,7 +31,7 @@ class Target:
             if self.before_answer is not None:
                 await self.before_answer()
             writer.write(b"HTTP/1.1 %d X\r\n\r\n%d" % (self.status, len(self.asked[path]) if self.counts else 0))
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return  # the agent was killed
         finally:
             writer.close()

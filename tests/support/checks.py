@@ -66,7 +66,7 @@ class WebServer:
             await writer.drain()
             if self._keep_open:
                 await reader.read()
-        except (OSError, EOFError):
+        except OSError, EOFError:
             return
         finally:
             writer.close()

@@ -184,7 +184,7 @@ def is_running(pid: int | str) -> bool:
     """Return whether a process, which need not be a child, is running. Zombies do not count."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] not in "ZX"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 

@@ -153,7 +153,7 @@ class Member:
             try:
                 if await reader.read(1) == bytes([FirstByte.RAFT]):
                     await node.accept(reader, writer, str(writer.get_extra_info("peername")))
-            except (OSError, asyncio.CancelledError):  # Python 3.11.7 reports a cancelled handler as an error
+            except OSError, asyncio.CancelledError:  # Python 3.11.7 reports a cancelled handler as an error
                 pass
             finally:
                 handlers.discard(asyncio.current_task())
@@ -234,7 +234,7 @@ class Cluster:
                 leader = await self.leader()
                 try:
                     return await leader.do(lambda node: node.apply(7, data))
-                except (RaftError, RPCError):
+                except RaftError, RPCError:
                     await asyncio.sleep(0.01)
 
     async def level(self, within_s=30):

@@ -34,6 +34,6 @@ def _changed_paths() -> frozenset[str] | None:
     command = ["git", "diff", "--name-only", RELEASES[PREVIOUS_RELEASE], "--"]
     try:
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True)
-    except (FileNotFoundError, subprocess.CalledProcessError):  # no git, an unpacked archive, or a shallow clone
+    except FileNotFoundError, subprocess.CalledProcessError:  # no git, an unpacked archive, or a shallow clone
         return None
     return frozenset(done.stdout.splitlines())

@@ -88,7 +88,7 @@ class Vault:
     async def _serve(self, reader, writer):
         try:
             head = await reader.readuntil(b"\r\n\r\n")
-        except (ConnectionResetError, asyncio.IncompleteReadError):  # the agent stopped while connecting
+        except ConnectionResetError, asyncio.IncompleteReadError:  # the agent stopped while connecting
             writer.close()
             return
         first, *lines = head.decode().strip().split("\r\n")

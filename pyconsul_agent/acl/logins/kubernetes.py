@@ -84,7 +84,7 @@ def decode_json_body(body: bytes) -> Any:
     """Decode a JSON response body. Raises ValueError."""
     try:
         return json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("lookup failed: the response is not JSON") from None
 
 

@@ -83,7 +83,7 @@ class Subscriptions:
             started_at = self._clock.monotonic()
             try:
                 await self._consume_subscription(slot, view)
-            except (TimeoutError, NoServers):
+            except TimeoutError, NoServers:
                 return
             except NotOffered:
                 self._stream_retry_at = self._clock.monotonic() + STREAM_RETRY_S

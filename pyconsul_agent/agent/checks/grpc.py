@@ -70,7 +70,7 @@ def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: i
                 )
         except RPCFailed as error:
             return Result(CRITICAL, str(error))
-        except (TimeoutError, NetTimeout):
+        except TimeoutError, NetTimeout:
             return Result(CRITICAL, str(RPCFailed("DeadlineExceeded", "context deadline exceeded")))
         except (NetError, OSError, ValueError) as error:
             reason = f"dial tcp: {error}" if isinstance(error, ValueError) else error

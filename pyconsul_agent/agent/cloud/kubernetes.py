@@ -106,7 +106,7 @@ def _read_page(body: bytes, *, on_host: bool) -> tuple[list[str], str]:
         page = json.loads(body)
         addresses = [pod_address(pod, on_host=on_host) for pod in page["items"] or ()]
         return list(filter(None, addresses)), str(page["metadata"].get("continue") or "")
-    except (ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except ValueError, LookupError, TypeError, AttributeError, RecursionError:
         raise NetError("error listing pods: the response is not a list of pods") from None
 
 

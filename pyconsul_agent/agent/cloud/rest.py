@@ -111,7 +111,7 @@ class RESTClient:
         """Return the JSON object of a successful response. Raises NetError."""
         try:
             document = json.loads(await self.fetch(service, call))
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             document = None
         if not isinstance(document, dict):
             raise NetError(f"the response from {service.name} is not a JSON object")

@@ -91,7 +91,7 @@ def error_reason(response_body: bytes) -> str:
     try:
         document = json.loads(response_body)
         text = document.get("error_description") or document.get("message") or document.get("error")
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         return ""
     return f": {' '.join(text.split())[:REASON_CHARS_MAX]}" if isinstance(text, str) else ""
 

@@ -160,7 +160,7 @@ class _Retries:
         """Use up one retry. Returns False if no more retries are allowed."""
         try:
             self._retry_state = self._retry_state.increment(self._method, self._url, **cause)
-        except (failures.HTTPError, OSError):  # MaxRetryError, or the cause itself
+        except failures.HTTPError, OSError:  # MaxRetryError, or the cause itself
             return False
         return True
 

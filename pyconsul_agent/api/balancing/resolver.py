@@ -116,7 +116,7 @@ class ServiceConnector(aiohttp.TCPConnector):
         started_at = boot_clock.now()
         try:
             return await super().connect(*arguments)
-        except (TimeoutError, asyncio.CancelledError):  # a `total` timeout shows up as a cancellation
+        except TimeoutError, asyncio.CancelledError:  # a `total` timeout shows up as a cancellation
             if isinstance(candidates, list) and boot_clock.now() - started_at >= CONNECT_STALLED_AFTER_S:
                 destinations, destination, _ = candidates[0]
                 destinations.avoid(destination)

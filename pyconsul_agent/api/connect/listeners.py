@@ -83,7 +83,7 @@ class Listeners:
         try:
             check_room()
             client_socket, peer = listener.accept()
-        except (BlockingIOError, ConnectionAbortedError):
+        except BlockingIOError, ConnectionAbortedError:
             return
         except OSError as error:
             LOG.error("cannot accept on %s: %s", format_address(address), describe(error))

@@ -103,6 +103,6 @@ async def _resolve_host(host: str) -> list[str]:
         loop = asyncio.get_running_loop()
     try:
         address_infos = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise NetError(f"lookup {host}: no such host") from None
     return [str(address_info[4][0]) for address_info in sorted(address_infos, key=lambda info: info[0])]

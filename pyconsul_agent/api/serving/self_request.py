@@ -47,7 +47,7 @@ class SelfRequest:
                 connection = socket.create_connection((host, self._port), CONNECT_TIMEOUT_S)
             except ConnectionRefusedError:
                 return Outcome.REFUSES
-            except (OSError, UnicodeError):  # callers may reach an address that this machine cannot
+            except OSError, UnicodeError:  # callers may reach an address that this machine cannot
                 return Outcome.UNKNOWN
             try:
                 if self._only_connects:
@@ -55,7 +55,7 @@ class SelfRequest:
                 self.status = self._exchange(connection, host, uses_tls=uses_tls)
             except TimeoutError:
                 return Outcome.UNKNOWN
-            except (OSError, UnicodeError, http.client.HTTPException):  # try the other protocol
+            except OSError, UnicodeError, http.client.HTTPException:  # try the other protocol
                 continue
             finally:
                 _hang_up(connection)

@@ -25,7 +25,7 @@ from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
-    from typing_extensions import TypeVar  # defaults need Python 3.13
+    from typing import TypeVar  # defaults need Python 3.13
 
     from pyconsul_agent.api.consul import Consul
 

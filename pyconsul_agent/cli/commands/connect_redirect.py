@@ -93,7 +93,7 @@ def _resolve_uid(flag: str, text: str) -> int:
         import pwd
 
         return pwd.getpwnam(text).pw_uid
-    except (ImportError, KeyError):
+    except ImportError, KeyError:
         raise Failure(f"{flag} must be a user ID or the name of a user, not {text!r}") from None
 
 

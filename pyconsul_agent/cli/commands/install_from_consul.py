@@ -180,7 +180,7 @@ def _download_state(api: API, attempts: int = SNAPSHOT_ATTEMPTS) -> Store:
         # A stale snapshot comes from this server itself, which then has little of its log left to convert.
         with api.download(call(Snapshots.save).with_query({"stale": True})) as (_, chunks):
             return migrate.restore_state(chunks)
-    except (APIError, DecodeError):
+    except APIError, DecodeError:
         if attempts == 1:
             raise
     return _download_state(api, attempts - 1)
@@ -323,7 +323,7 @@ def _stop_and_convert(context: Context) -> None:
         consul_unit.kill()
         if conversion.has_consul_log or conversion.is_unfinished:
             migrate_data_dir.convert(context, data_dir)
-    except (Failure, OSError, KeyboardInterrupt):
+    except Failure, OSError, KeyboardInterrupt:
         if had_consul_log == conversion.has_consul_log and not conversion.is_unfinished:
             consul_unit.start_again()
             context.print_error("Consul is starting again.")

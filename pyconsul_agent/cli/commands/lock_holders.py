@@ -72,7 +72,7 @@ def _sessions_of(entry: Mapping[str, Any]) -> list[str]:
         return [entry["Session"]] if entry.get("Session") else []
     try:
         return [str(holder) for holder in json.loads(base64.b64decode(entry["Value"] or "e30=")).get("Holders") or ()]
-    except (ValueError, AttributeError, TypeError):
+    except ValueError, AttributeError, TypeError:
         raise Failure(
             f"Error reading the lock: the key {quote(entry['Key'])} does not contain a valid semaphore"
         ) from None

@@ -58,7 +58,7 @@ def _user_name(context: Context) -> str:
         return name
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # the user ID has no name, as in many containers
+    except KeyError, OSError:  # the user ID has no name, as in many containers
         return ""
 
 

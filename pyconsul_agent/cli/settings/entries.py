@@ -146,7 +146,7 @@ def _comparable(document: Document) -> bytes:
     """Return an entry with its defaults filled in, or unchanged if this version cannot read it."""
     try:
         entry = config_entry.without_local_fields(validate_entry(decode_entry(to_exported_form(document))))
-    except (ValueError, RPCError):
+    except ValueError, RPCError:
         return encode_json_file(to_exported_form(document))
     return encode_json_file(to_exported_form(json.loads(gojson.encode(entry_json(entry)))))
 

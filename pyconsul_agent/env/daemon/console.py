@@ -134,7 +134,7 @@ class Console:
             return None
         try:
             status = os.fstat(stream.fileno())
-        except (OSError, ValueError):  # it is in memory, or closed
+        except OSError, ValueError:  # it is in memory, or closed
             return None
         place = (status.st_dev, status.st_ino)
         if place not in self._outputs:

@@ -262,7 +262,7 @@ def _is_in_trio() -> bool:
     """Return whether the caller is a trio task, without importing trio."""
     try:
         return bool(sys.modules["trio"].lowlevel.current_task())
-    except (KeyError, AttributeError, RuntimeError):  # not imported, being imported, or not running
+    except KeyError, AttributeError, RuntimeError:  # not imported, being imported, or not running
         return False
 
 

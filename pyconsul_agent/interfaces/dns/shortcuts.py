@@ -209,7 +209,7 @@ class DNSShortcuts:
                 return True
             stamp = None if self._prepared is None else self._prepared.stamp(by_distance=plans.is_by_distance(plan))
             answer = self._answer_locally(query, plan)
-        except (NeedsGeneralPath, CannotPack):
+        except NeedsGeneralPath, CannotPack:
             return False
         if answer is None:
             return False
@@ -326,7 +326,7 @@ class DNSShortcuts:
         if outcome is not None and config is self._config:
             try:
                 answer = self._answer_from_outcome(lookup, query, outcome)
-            except (NeedsGeneralPath, CannotPack):
+            except NeedsGeneralPath, CannotPack:
                 self._leave_to_general_path(lookup)
         if answer is None:
             self._general_path(data, from_, send)

@@ -89,7 +89,7 @@ class UIFiles:
                 path = (folder / file_name).resolve()
                 body = path.read_bytes() if path.is_relative_to(folder) and path != folder else None
                 last_modified = format_date_time(path.stat().st_mtime)
-            except (OSError, ValueError):  # a missing file, a directory, or an invalid file name
+            except OSError, ValueError:  # a missing file, a directory, or an invalid file name
                 continue
             if body is None:
                 continue

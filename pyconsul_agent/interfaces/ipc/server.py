@@ -170,7 +170,7 @@ async def _close(writer: asyncio.StreamWriter) -> None:
     try:
         async with timeout(CLOSE_TIMEOUT_S):
             await writer.wait_closed()
-    except (OSError, NetError, TimeoutError):
+    except OSError, NetError, TimeoutError:
         writer.transport.abort()
 
 

@@ -369,7 +369,7 @@ class GossipPool:
                     break
         return outcome
 
-    async def ask(self, name: str, payload: bytes, *, relay_factor: int = 0) -> AsyncGenerator[tuple[str, bytes], None]:
+    async def ask(self, name: str, payload: bytes, *, relay_factor: int = 0) -> AsyncGenerator[tuple[str, bytes]]:
         """Query every member, and yield (node, payload) for each response until the query times out.
 
         Raises ValueError on the first iteration if the query cannot be sent.

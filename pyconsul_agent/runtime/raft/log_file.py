@@ -131,7 +131,7 @@ def is_intact(row: tuple[Any, ...]) -> bool:
     """Whether a row of COLUMNS has the right checksum."""
     try:
         return bool(row[-1] == _crc(*row[:-1]))
-    except (struct.error, TypeError):  # a flipped bit can change the type of a column
+    except struct.error, TypeError:  # a flipped bit can change the type of a column
         return False
 
 

@@ -62,7 +62,7 @@ class GRPCPool:
 
     async def call(
         self, server: ServerAddress, path: str, request: bytes, token: str = "", metadata: Headers = ()
-    ) -> AsyncGenerator[bytes, None]:
+    ) -> AsyncGenerator[bytes]:
         """Make a call, and yield its replies until the server ends it. Closing the iterator cancels the call.
 
         Raises GRPCError with the server's status, NotOffered, or RPCError if there is no connection.

@@ -457,5 +457,5 @@ async def close_writer(writer: asyncio.StreamWriter) -> None:
         writer.transport.abort()
         if isinstance(error, asyncio.CancelledError):
             raise
-    except (OSError, ConnectionLost):
+    except OSError, ConnectionLost:
         return  # the connection is closed either way

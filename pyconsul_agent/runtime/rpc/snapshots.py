@@ -171,7 +171,7 @@ async def _read_head(reader: asyncio.StreamReader) -> tuple[bytes, bytes]:
     return bytes(buffer[:end]), bytes(buffer[end:])
 
 
-async def _read_pieces(reader: asyncio.StreamReader, first_bytes: bytes) -> AsyncGenerator[bytes, None]:
+async def _read_pieces(reader: asyncio.StreamReader, first_bytes: bytes) -> AsyncGenerator[bytes]:
     """Yield the rest of a stream, until the sender half-closes."""
     if first_bytes:
         yield first_bytes

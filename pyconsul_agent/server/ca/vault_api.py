@@ -186,7 +186,7 @@ class VaultAPI:
 def _response_section(name: str, path: str, text: str) -> Mapping[str, Any]:
     try:
         return dict(json.loads(text or "{}").get(name) or {})
-    except (ValueError, TypeError, AttributeError, RecursionError):
+    except ValueError, TypeError, AttributeError, RecursionError:
         raise RPCError(f"Vault: the response from {path} is not the expected JSON") from None
 
 
@@ -200,5 +200,5 @@ def _error_text(response_body: bytes) -> str:
     """Extract the error text. Only Vault's own format is quoted, because the address may belong to another server."""
     try:
         return " ".join("; ".join(json.loads(response_body)["errors"]).split())
-    except (ValueError, TypeError, KeyError, RecursionError):
+    except ValueError, TypeError, KeyError, RecursionError:
         return "not a response from Vault"

@@ -103,7 +103,7 @@ class ServerWrites:
         if self._quota.is_near_limit:
             try:
                 self._quota.admit(KVS_APPLY.name, request, actor)
-            except (QuotaExceeded, Retryable):  # the general path reports or retries it
+            except QuotaExceeded, Retryable:  # the general path reports or retries it
                 return False
         self._proposed_requests.remember(body, request)
         return self._raft.propose(_KVS_TYPE_BYTE + body, on_done, extensions)

@@ -120,7 +120,7 @@ class Streaming:
         if self._pool is not None:
             await self._pool.close()
 
-    async def _forward_subscription(self, request: SubscribeRequest) -> AsyncGenerator[bytes, None]:
+    async def _forward_subscription(self, request: SubscribeRequest) -> AsyncGenerator[bytes]:
         """Forward the subscription to a server in the requested datacenter, and yield its messages. Raises RPCError."""
         server = await reach_datacenter(self._servers, request.datacenter, self._connections().reach)
         try:

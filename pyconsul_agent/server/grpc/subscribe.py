@@ -35,7 +35,7 @@ from pyconsul_agent.wire.subscribe import (
 SEND_BATCH_BYTES = 16 * 1024
 """Small messages are sent in batches of up to this many bytes."""
 
-RemoteSubscribe = Callable[[SubscribeRequest], AsyncGenerator[bytes, None]]
+RemoteSubscribe = Callable[[SubscribeRequest], AsyncGenerator[bytes]]
 """Forwards a subscription to a server in another datacenter, and yields its messages. Raises RPCError."""
 
 
@@ -86,7 +86,7 @@ class Subscriptions:
                 self._watching_token(request.token, reader),
             ):
                 await self._stream_events(request, feed, reader, send)
-        except (Interrupted, PermissionRevoked):
+        except Interrupted, PermissionRevoked:
             raise GRPCError(Status.ABORTED, STATE_REPLACED_ERROR) from None
         except TooManyFeeds as error:
             raise GRPCError(Status.RESOURCE_EXHAUSTED, str(error)) from None

@@ -487,7 +487,7 @@ class JournalFiles:
             segment.size = size
             self._files.write_atomic(self._file(segment) + INDEX_SUFFIX, index.encode(size), sync=False)
             self._open_index(segment)
-        except (FileNotFoundError, DecodeError):
+        except FileNotFoundError, DecodeError:
             return False
         return True
 
@@ -515,7 +515,7 @@ class JournalFiles:
                         segment, min(end, segment.last_block), block_filter, after_index, through_index
                     )
                 # Other errors, such as running out of file descriptors, may be temporary and do not mean damage.
-                except (FileNotFoundError, DecodeError):
+                except FileNotFoundError, DecodeError:
                     return [*results, FoundBlocks(segment, end, None)]
                 results.append(FoundBlocks(segment, end, read))
                 if (size := size + sum(len(block.packed) for block in read)) >= BLOCK_BYTES:
@@ -532,7 +532,7 @@ class JournalFiles:
         if (index := self._indexes.get(segment)) is not None and index.last_indexes and index.last_indexes[-1] >= end:
             try:
                 parts = index.parts(block_filter, after_index, through_index)
-            except (FileNotFoundError, DecodeError):
+            except FileNotFoundError, DecodeError:
                 del self._indexes[segment]
                 segment.index_bytes = 0
         if parts is None:

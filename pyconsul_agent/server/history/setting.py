@@ -37,7 +37,7 @@ def parse(text: str) -> Setting:
     fields = json.loads(text)
     try:
         return Setting(str(fields["Source"]), tuple(map(bytes.fromhex, fields["Prefixes"])))
-    except (KeyError, TypeError):
+    except KeyError, TypeError:
         raise ValueError("the setting lacks a valid Source or Prefixes") from None
 
 

@@ -162,7 +162,7 @@ class ServerReads:
         method = SHORTCUT_METHODS[name]
         try:
             request = decode_call(method, body)
-        except (DecodeError, RPCError):
+        except DecodeError, RPCError:
             return None
         return request if is_plain_read(method, request, self.datacenter) else None
 

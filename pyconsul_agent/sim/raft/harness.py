@@ -425,7 +425,7 @@ class Simulation:
             return
         try:
             base_meta = node.raft.begin_restore(self.now)
-        except (NotLeader, RestoredWhileCommitting):
+        except NotLeader, RestoredWhileCommitting:
             return
         self.counter += 1
         index = base_meta.index + self.rng.choice([0, 0, 0, 7])

@@ -45,7 +45,7 @@ def scan(text: str, pairs: Callable[[list[tuple[str, Any]]], Any] | None = None)
         return (_replace_surrogates(value) if "\\u" in text else value), end
     except Malformed:
         raise
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         SyntaxErrorFinder(text).explain()
 
 

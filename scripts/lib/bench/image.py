@@ -42,7 +42,7 @@ def first_answer_s(containers: Containers, node: Node) -> tuple[float, float]:
         try:
             connection.request("GET", "/v1/agent/self")
             connection.getresponse().read()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             time.sleep(0.005)
             continue
         finally:

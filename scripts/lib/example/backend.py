@@ -143,7 +143,7 @@ def until(check: Callable[[], None], within_s: float, pause_s: float = 0.2) -> N
         try:
             check()
             return
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             if time.monotonic() >= deadline:
                 raise
         time.sleep(pause_s)

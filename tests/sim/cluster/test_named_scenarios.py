@@ -452,7 +452,7 @@ def test_t_watch_sees_last_write_across_failover():
             while not chain or chain[-1][1] != last:
                 try:
                     index, entry, _ = await wait_for(run, name, "w", index, 10)
-                except (NoAnswer, AssertionError):
+                except NoAnswer, AssertionError:
                     await asyncio.sleep(0.2)
                     continue
                 chain.append((entry["ModifyIndex"], base64.b64decode(entry["Value"]).decode()))

@@ -81,7 +81,7 @@ async def verdict(source, row):
         check_rule(rule, validator.empty_identity)
         failure = "refused"
         services = apply_binding_rules([rule], await validator.login(row.credential(URL, NOW)), "dc1").services
-    except (ValueError, RPCError):
+    except ValueError, RPCError:
         return failure
     return services[0].service_name if services else "denied"
 

@@ -68,7 +68,7 @@ class Setup:
             writer.write(len(data).to_bytes(2, "big") + data)
             async with asyncio.timeout(wait_s):
                 return await reader.readexactly(int.from_bytes(await reader.readexactly(2), "big"))
-        except (TimeoutError, EOFError):
+        except TimeoutError, EOFError:
             return None
         finally:
             writer.close()

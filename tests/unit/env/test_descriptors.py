@@ -54,7 +54,7 @@ async def read_greeting(port):
         reader, writer = await open_stream(RealNet(), LOCAL, port)
         data = await reader.read()
         writer.close()
-    except (OSError, NetError):
+    except OSError, NetError:
         return b""
     return data
 

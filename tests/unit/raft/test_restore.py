@@ -23,7 +23,7 @@ def broken_within(seeds, first=0):
     for seed in range(first, first + seeds):
         try:
             run(seed, voters=3 + 2 * (seed % 2))
-        except (InvariantViolation, AssertionError):
+        except InvariantViolation, AssertionError:
             return True
     return False
 

@@ -518,7 +518,7 @@ def test_server_survives_arbitrary_bytes(data, seed):
                 async with asyncio.timeout(1):
                     while await client.reader.read(65536):
                         pass
-            except (TimeoutError, ConnectionResetError):
+            except TimeoutError, ConnectionResetError:
                 pass
         await asyncio.sleep(1)
         assert world.server.connection_count == 0

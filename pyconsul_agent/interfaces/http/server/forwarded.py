@@ -181,7 +181,7 @@ class ForwardedReads:
             return None
         try:
             return PlainRead(partial(handler, request), self._reads.datacenter)
-        except (NeedsGeneralPath, HTTPError, ConsulError):
+        except NeedsGeneralPath, HTTPError, ConsulError:
             return None
 
     def respond(self, head: Head, started_at: float, on_done: DoneCallback, outcome: bytes | RPCError | None) -> None:

@@ -75,9 +75,7 @@ def render_response(response: Response, *, keep_alive: bool, accept_encoding: st
     return head, b"\r\n%s\r\n%s" % (extra_headers, body)
 
 
-async def encode_chunks(
-    response: Response, accept_encoding: str, compressor: Compressor
-) -> AsyncGenerator[bytes, None]:
+async def encode_chunks(response: Response, accept_encoding: str, compressor: Compressor) -> AsyncGenerator[bytes]:
     """Yield a streamed body in its wire format, including its end. Closing this generator closes the stream."""
     assert response.stream is not None
     gzip_encoder: GzipPieces | GzipStream | None = None

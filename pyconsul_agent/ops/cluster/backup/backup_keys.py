@@ -77,7 +77,7 @@ class BackupKeys:
         if not key.version:
             try:
                 old_keys = await self._env.blocking(partial(self._read_keys, backup.KEY_FILE))
-            except (OSError, DecodeError):  # `follow` reports the error and preserves a damaged file
+            except OSError, DecodeError:  # `follow` reports the error and preserves a damaged file
                 old_keys = []
             keys = backup.merged_keys(map(bytes.fromhex, key.private_keys), old_keys)
             key = replace(key, version=1, private_keys=tuple(private_key.hex() for private_key in keys))
@@ -138,7 +138,7 @@ class BackupKeys:
             if self._files.exists(path):
                 record = decode(BackupKey, parse(self._files.read(path)), lenient=True)
             return self._own_cluster_key_or_empty(record)
-        except (OSError, ValueError, DecodeError):  # the error is not logged, because it might contain a key
+        except OSError, ValueError, DecodeError:  # the error is not logged, because it might contain a key
             self._log.warn("cannot read the stored backup key, using the one in the cluster's state", path=path)
             return BackupKey()
 

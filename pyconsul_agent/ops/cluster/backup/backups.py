@@ -141,7 +141,7 @@ class Backups:
             if not self._has_state_only_in_memory():
                 await self._catch_up()
             await self._save()
-        except (StorageError, DecodeError):
+        except StorageError, DecodeError:
             raise
         # This is a cluster problem rather than a backup failure. If it persists, backups are reported as overdue.
         except (ConsulError, TimeoutError) as error:
@@ -205,7 +205,7 @@ class Backups:
             if await self._writer.worker(lambda: env.files.read_parts(path, [(0, len(FORMAT_1))])) == [FORMAT_1]:
                 return False  # the old format has no checksum to verify
             await self._writer.run_on_worker(without_checksum(read_chunks(env.files, path)))
-        except (OSError, DecodeError):
+        except OSError, DecodeError:
             return False
         return True
 

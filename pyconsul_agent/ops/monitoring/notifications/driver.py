@@ -185,6 +185,6 @@ def retry_after_s(header: str, wall_s: float) -> float:
         else:
             date = parsedate_to_datetime(header)
             wait_s = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - wall_s
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return 0.0
     return min(max(wait_s, 0.0), RETRY_AFTER_S_MAX)

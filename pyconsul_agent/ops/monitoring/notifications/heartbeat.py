@@ -96,7 +96,7 @@ class Heartbeat:
         try:
             async with timeout(COMMIT_TIMEOUT_S):
                 await self._raft.barrier()
-        except (ConsulError, TimeoutError):
+        except ConsulError, TimeoutError:
             self._log.debug("skipped a heartbeat, because the cluster cannot commit")
             self.last_delivery.record(PAUSED)
             return False

@@ -50,7 +50,7 @@ class FatalErrorNotifier:
             async with timeout(DISK_TIMEOUT_S):
                 if self._data_dir and not await self._env.blocking(lambda: self._create_marker(path)):
                     return
-        except (OSError, TimeoutError):
+        except OSError, TimeoutError:
             was_stable = self._env.clock.monotonic() - self._started_at >= RESOLVE_AFTER_S
             if not was_stable and wall_s % REPORT_PERIOD_S >= REPORT_WINDOW_S:
                 return

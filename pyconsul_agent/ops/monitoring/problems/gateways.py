@@ -79,7 +79,7 @@ def _refusal(entry: Any, noun: str, unmet_conditions: list[StatusCondition], ser
 def _leaf(pem: str) -> Certificate | None:
     try:
         return read_certificate(certificates(pem)[0])
-    except (ValueError, IndexError):  # only a Consul leader can have accepted it, and Envoy's rejection is a finding
+    except ValueError, IndexError:  # only a Consul leader can have accepted it, and Envoy's rejection is a finding
         return None
 
 

@@ -88,7 +88,7 @@ class Seeds:
         self._resolver = resolver
         self._resolve_cloud_joins = resolve_cloud_joins
 
-    async def addresses(self, on_failure: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address, None]:
+    async def addresses(self, on_failure: Callable[[str, ConsulError], None]) -> AsyncGenerator[Address]:
         """Yield the servers' addresses with this machine's server port, since a join address has the gossip port."""
         try:
             join_addresses = await self._resolve_cloud_joins(self._joins)
@@ -303,7 +303,7 @@ class Renewal:
         own_name = self._identity_store.identity.name
         return [(info.address, info.port) for info in server_infos if info is not None and info.name != own_name]
 
-    async def _server_addresses(self) -> AsyncGenerator[Address, None]:
+    async def _server_addresses(self) -> AsyncGenerator[Address]:
         """Yield live servers, then those seen earlier, and last the configured ones, which may need a cloud lookup."""
         live_servers = self._live_servers()
         self._random.shuffle(live_servers)

@@ -51,7 +51,7 @@ class EnrollmentRows:
             stored_trust = TRUST.codec.decode(entry.value)
         except NewerFormat as error:
             return Trust(format=error.found)
-        except (ValueError, DecodeError):  # nothing is granted until the leader has written its own copy back
+        except ValueError, DecodeError:  # nothing is granted until the leader has written its own copy back
             return Trust()
         own_trust = self._own_trust()
         if stored_trust.cluster != own_trust.cluster or stored_trust.restored > own_trust.restored:
