@@ -1,7 +1,7 @@
 """Cloud auto-join against moto, which plays EC2 and ECS on loopback.
 
 Makes .venv-moto from requirements/moto.txt, which is `echo moto flask flask-cors | xargs -n1 | uv pip compile -
---universal --python-version 3.11 --generate-hashes --no-header --no-annotate`. Instance metadata is never asked.
+--universal --python-version 3.15 --generate-hashes --no-header --no-annotate`. Instance metadata is never asked.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The recipes against real PostgreSQL, Redis and gRPC servers, and the types of all examples.
 
 Makes .venv-recipes from requirements/recipes.txt, which is `uv pip compile pyproject.toml examples/*/requirements.txt
-conformance/apps/requirements.txt --universal --python-version 3.11 --generate-hashes --no-header --no-annotate`.
+conformance/apps/requirements.txt --universal --python-version 3.15 --generate-hashes --no-header --no-annotate`.
 """
 
 from __future__ import annotations
