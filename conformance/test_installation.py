@@ -19,9 +19,7 @@ from pathlib import Path
 import pytest
 
 from scripts.lib.host.downloads import run_download
-from scripts.lib.host.environments import newest
 from tests.support.processes import ROOT
-from tests.support.programs import program
 from tests.support.tiers import in_full
 from tests.support.waiting import wait_for
 
@@ -84,9 +82,9 @@ def read_examples(page: Path) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```$", page.read_text(), flags=re.MULTILINE | re.DOTALL)
 
 
-def create_venv(folder: Path, interpreter: str, *pip_args: str) -> Path:
+def create_venv(folder: Path, *pip_args: str) -> Path:
     """The interpreter of a fresh environment."""
-    run_checked([interpreter, "-m", "venv", folder], folder.parent)
+    run_checked([sys.executable, "-m", "venv", folder], folder.parent)
     python = folder / "bin" / "python"
     fetch([python, *PIP, "install", "--no-compile", *pip_args], folder)
     return python
@@ -99,7 +97,7 @@ def wheel_checksums(wheel: Path) -> dict[str, int]:
 
 def build_wheel(folder: Path, clone: Path) -> Path:
     """The wheel, made from the sdist. The git URL must give the same files."""
-    python = create_venv(folder / "builder", sys.executable, "build", "hatchling")
+    python = create_venv(folder / "builder", "build", "hatchling")
     run_checked([python, "-m", "build", "--no-isolation", "--outdir", folder / "dist", clone], folder)
     fetch([python, *PIP, "wheel", "--no-deps", "--wheel-dir", folder / "from-git", f"git+{clone.as_uri()}"], folder)
     (wheel,) = (folder / "dist").glob("*.whl")
@@ -131,25 +129,6 @@ def project(folder: Path, python: Path, clone: Path, applications: Sequence[str]
     run_checked([python, "-m", "pytest", "--tb=short", *tests], folder)
 
 
-def conda_python(folder: Path) -> str:
-    fetch(
-        [
-            program("micromamba"),
-            "create",
-            "-y",
-            "-q",
-            "-p",
-            folder,
-            "--override-channels",
-            "-c",
-            "conda-forge",
-            "python",
-        ],
-        ROOT,
-    )
-    return str(folder / "bin" / "python")
-
-
 def assert_starts(command: Sequence[str | Path], ready: str, log: Path) -> None:
     """Start a program, and end it when it says that it is ready."""
     with log.open("w") as output, subprocess.Popen(command, stdout=output, stderr=output) as process:
@@ -168,24 +147,20 @@ def clone(tmp_path):
 def test_wheel_works_with_either_client_and_without_dependencies(clone, tmp_path):
     wheel = build_wheel(tmp_path, clone)
     frameworks = [word for name in WEB for word in (clone / "examples" / name / "requirements.txt").read_text().split()]
-    for interpreter, client, packages, applications in (
-        (sys.executable, "python-consul", [], []),
-        (newest() or sys.executable, "py-consul", frameworks, WEB),
-    ):
-        python = create_venv(tmp_path / f"env-{client}", interpreter, f"{wheel}[pytest]", client, *packages)
+    for client, packages, applications in (("python-consul", [], []), ("py-consul", frameworks, WEB)):
+        python = create_venv(tmp_path / f"env-{client}", f"{wheel}[pytest]", client, *packages)
         project(tmp_path / client, python, clone, ["discovery", "py_consul", *applications])
-    bare_python = create_venv(tmp_path / "env-alone", sys.executable, "--no-deps", str(wheel))
+    bare_python = create_venv(tmp_path / "env-alone", "--no-deps", str(wheel))
     run_checked([python, "-c", WITH_AN_AGENT, bare_python, clone / "tests" / "support" / "client_alone.py"], tmp_path)
 
 
 @pytest.mark.parametrize("variant", ["newest", *(in_full(name, id=name) for name in ("floors", "not-linux"))])
 def test_package_with_all_extras_runs_agent_cluster_and_examples(variant, clone, tmp_path):
-    """On conda-forge's newest Python from wheels alone; with the oldest versions that pyproject.toml allows; without
-    the calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.
+    """With the newest libraries, from wheels alone; with the oldest versions that pyproject.toml allows; without the
+    calls that only Linux has, with 127.0.0.1 alone and 256 descriptors.
     """
-    interpreter = conda_python(tmp_path / "conda") if variant == "newest" else sys.executable
     extra_args = {"floors": oldest(clone), "newest": ["--only-binary", ":all:"]}.get(variant, [])
-    python = create_venv(tmp_path / "env", interpreter, f"{clone}[{','.join(EXTRAS)}]", "python-consul", *extra_args)
+    python = create_venv(tmp_path / "env", f"{clone}[{','.join(EXTRAS)}]", "python-consul", *extra_args)
     (tmp_path / "project" / "extras").mkdir(parents=True)
     shutil.copy(clone / EXTRAS_TESTS, tmp_path / "project" / "extras")
     (tmp_path / "project" / "extras" / "test_fixtures.py").write_text(FIXTURES_TEST)

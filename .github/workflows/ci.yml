@@ -8,23 +8,19 @@ on:
 permissions:
   contents: read
 
-# Apart from other Pythons, these jobs need only what the runner's image has: Docker with Compose, curl and dig
+# Apart from Python, these jobs need only what the runner's image has: Docker with Compose, curl and dig
 # (images/ubuntu/Ubuntu2404-Readme.md in actions/runner-images). The rest of .ci/run needs Debian and micromamba.
 jobs:
   quick:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ["3.11", "3.12", "3.13", "3.14", "3.15"]
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
       - run: scripts/test
 
   containers:
@@ -34,6 +30,9 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
       - run: scripts/test -m "docker and gate and not long" conformance/containers conformance/test_example.py
 
   platforms:
@@ -49,6 +48,6 @@ jobs:
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
-          python-version: "3.13"
+          python-version-file: .python-version
       - run: pip install --only-binary ":all:" ".[pytest]"
       - run: python conformance/windows/smoke.py

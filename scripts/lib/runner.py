@@ -5,13 +5,12 @@ import os
 import secrets
 import signal
 import subprocess
-import sys
 import time
 from collections import Counter
 from pathlib import Path
 from xml.etree import ElementTree
 
-from scripts.lib.host.environments import STAMP, NoEnvironment, environment, fingerprint, newest
+from scripts.lib.host.environments import STAMP, NoEnvironment, environment, fingerprint
 from scripts.lib.stages import Stage, stages
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -108,23 +107,17 @@ def judge(code, is_reported, counts):
         end_leftovers()
 
 
-def prepare(*, on_newest_python: bool = False) -> str:
+def prepare() -> str:
     """Create the environment for tests if necessary, and return its interpreter. Raises NoEnvironment."""
-    if on_newest_python:
-        interpreter = newest()
-        if not interpreter:
-            raise NoEnvironment("this machine has no newer Python; .ci/run installs one with micromamba")
-        venv = ROOT / f".venv-{interpreter.rpartition('python')[2]}"
-        return environment(venv, LOCK, python=interpreter)
     python = environment(VENV, LOCK, stamp="pyconsul-test-stamp")
     if not VENV.is_symlink():  # it includes requirements/runtime.txt, so scripts/cluster can reuse it
-        (VENV / STAMP).write_text(fingerprint(sys.executable, ROOT / "requirements/runtime.txt"))
+        (VENV / STAMP).write_text(fingerprint(ROOT / "requirements/runtime.txt"))
     return python
 
 
 def run_stage(stage: Stage, counts: Counter[str]) -> None:
     """Run a stage with the programs of its environment first in PATH. Raises NoEnvironment."""
-    python = prepare(on_newest_python=stage.on_newest_python)
+    python = prepare()
     commands = {}
     for command in stage.commands:
         prefix = ["nice"] if command.is_low_priority else []

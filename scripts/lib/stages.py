@@ -2,13 +2,11 @@
 
 import os
 import re
-import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from scripts.lib.host import network
-from scripts.lib.host.interpreter import SUPPORTED
 
 PROCESSORS = os.cpu_count() or 1
 HANGING = ("-o", "faulthandler_timeout=1200", "-o", "faulthandler_exit_on_timeout=true")
@@ -33,7 +31,6 @@ class Stage:
     """Commands that run at the same time."""
 
     commands: Sequence[Command]
-    on_newest_python: bool = False
 
     @property
     def name(self) -> str:
@@ -46,7 +43,7 @@ def stages(words: list[str]) -> list[Stage]:
         case []:
             return [lint(), quick()]
         case ["gate"]:
-            return [lint(), quick(), *quick_on_newest_python(), *real_programs("gate and not long")]
+            return [lint(), quick(), *real_programs("gate and not long")]
         case ["ci"]:
             return [lint(), quick(), *real_programs("not long")]
         case ["release" | "long" as marker]:
@@ -59,20 +56,12 @@ def lint() -> Stage:
     return Stage([Command("lint", ["-m", "lint", "tests/unit/project/test_tools.py"])])
 
 
-def quick(name: str = "quick") -> Stage:
+def quick() -> Stage:
     """The fast tests. Each file stays on one worker."""
     options = [f"-n{PROCESSORS}", "--dist=loadfile", "--no-loadscope-reorder", "--doctest-modules", *HANGING]
     selection = ["-m", "not (lint or gate or heavy or process or docker or long)"]
     paths = [*map(str, sorted(Path("conformance").rglob("test_*.py"))), "tests", "pyconsul_agent"]
-    return Stage([Command(name, [*options, *selection, *paths])])
-
-
-def quick_on_newest_python() -> list[Stage]:
-    """The fast tests again, unless this Python is the newest."""
-    newest_version = tuple(map(int, SUPPORTED[-1].split(".")))
-    if sys.version_info >= newest_version:
-        return []
-    return [Stage(quick("quick-newest").commands, on_newest_python=True)]
+    return Stage([Command("quick", [*options, *selection, *paths])])
 
 
 def real_programs(selection: str) -> list[Stage]:

@@ -5,17 +5,12 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import os
-import shutil
-import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from scripts.lib.host.downloads import cache, run_download
-from scripts.lib.host.interpreter import SUPPORTED
+from scripts.lib.host.downloads import run_download
 
-PYTHON_INSTALL_DIRS = (cache() / "python", Path.home() / ".pyenv" / "versions", Path("/opt/python"))
-"""Directories to search for interpreters that are not in PATH. `.ci/run` installs one in the first."""
 STAMP = "pyconsul-stamp"
 """The file in an environment that records what it was built from and lists its files."""
 
@@ -24,9 +19,7 @@ class NoEnvironment(Exception):
     """The environment cannot be created. The message gives the reason."""
 
 
-def environment(
-    folder: Path, lock: Path, *, python: str = sys.executable, stamp: str = STAMP, quiet: bool = False
-) -> str:
+def environment(folder: Path, lock: Path, *, stamp: str = STAMP, quiet: bool = False) -> str:
     """Ensure that the environment in `folder` has exactly the packages in `lock`, and return its interpreter.
 
     A symlink to another checkout's environment is used unchanged, because it is shared. Raises NoEnvironment.
@@ -36,7 +29,7 @@ def environment(
         if not interpreter.exists():
             raise NoEnvironment(f"{folder} is a link to no virtual environment; remove it")
         return str(interpreter)
-    expected_fingerprint = fingerprint(python, lock)
+    expected_fingerprint = fingerprint(lock)
     if _is_complete(done, expected_fingerprint):
         return str(interpreter)
     if not quiet:
@@ -48,7 +41,7 @@ def environment(
                 if folder.exists() and not ((folder / "pyvenv.cfg").exists() or done.exists()):
                     raise NoEnvironment(f"{folder} exists but is no virtual environment; remove it")
                 done.unlink(missing_ok=True)
-                _make(python, folder)
+                _run([sys.executable, "-m", "venv", "--clear", str(folder)])
                 _run([str(interpreter), "-m", "pip", "install", *PIP, "-r", str(lock)])
                 files = [path for path in folder.rglob("*") if "__pycache__" not in path.parts]
                 done.write_text("\n".join([expected_fingerprint, *(str(path.relative_to(folder)) for path in files)]))
@@ -73,47 +66,10 @@ def _is_complete(stamp: Path, wanted: str) -> bool:
     return made_of == wanted and all(os.path.exists(f"{stamp.parent}/{file}") for file in files)
 
 
-def _has_venv(python: str) -> bool:
-    return subprocess.run([python, "-c", "import venv, ensurepip"], capture_output=True).returncode == 0
-
-
-def newest() -> str:
-    """Return the path of an interpreter newer than the current one, or "" if there is none."""
-    for version in reversed(SUPPORTED):
-        if tuple(map(int, version.split("."))) <= sys.version_info[:2]:
-            break
-        places = [shutil.which(f"python{version}") or ""]
-        places += [
-            str(path)
-            for folder in PYTHON_INSTALL_DIRS
-            for path in sorted(folder.glob(f"{version}*/bin/python{version}"))
-        ]
-        for candidate in places:
-            if candidate and _has_venv(candidate):
-                return candidate
-    return ""
-
-
-def fingerprint(python: str, *files: Path) -> str:
+def fingerprint(*files: Path) -> str:
     """Return a fingerprint of the interpreter's version and the given files."""
-    version = f"{sys.version_info[:2]}" if python == sys.executable else Path(python).name
+    version = f"{sys.version_info[:2]}"
     return hashlib.sha256(version.encode() + b"".join(file.read_bytes() for file in files)).hexdigest()
-
-
-def _make(python: str, folder: Path) -> None:
-    """Create an empty environment. As root on Debian, first install the venv package if it is missing."""
-    command = [python, "-m", "venv", "--clear", str(folder)]
-    try:
-        _run(command)
-    except NoEnvironment:
-        if _has_venv(python):
-            raise
-        if os.geteuid() != 0 or not shutil.which("apt-get"):
-            raise NoEnvironment("this Python has no venv module (Debian: python3-venv)") from None
-        print("this Python has no venv; installing python3-venv", flush=True)
-        subprocess.run(["apt-get", "update", "-qq"], check=False)
-        subprocess.run(["apt-get", "install", "-y", "-qq", "python3-venv"], check=False)
-        _run(command)
 
 
 def _run(command: Sequence[str]) -> None:

@@ -5,21 +5,22 @@ import shutil
 import subprocess
 import sys
 
-SUPPORTED = ("3.11", "3.12", "3.13", "3.14", "3.15")
-"""The versions that are tested. Later ones are accepted too."""
-OLDEST = tuple(map(int, SUPPORTED[0].split(".")))
+REQUIRED = "3.15"
+"""The version that is tested. Later ones are accepted too."""
+OLDEST = tuple(map(int, REQUIRED.split(".")))
 
 
 def use_supported_python() -> None:
     """Return if this Python is recent enough. Otherwise replace this process with one that is, or exit."""
     if sys.version_info >= OLDEST:
         return
-    for version in reversed(SUPPORTED):
-        python = shutil.which(f"python{version}")
-        if python and _is_supported(python):
-            os.execv(python, [python, *sys.argv])
+    python = shutil.which(f"python{REQUIRED}")
+    if python and _is_supported(python):
+        os.execv(python, [python, *sys.argv])
     current = ".".join(map(str, sys.version_info[:2]))
-    sys.exit(f"{sys.argv[0]}: Python {SUPPORTED[0]} or newer is needed; this is {current}, and PATH has no newer one")
+    sys.exit(
+        f"{sys.argv[0]}: Python {REQUIRED} or newer is needed; this is {current}, and PATH has no python{REQUIRED}"
+    )
 
 
 def _is_supported(python: str) -> bool:

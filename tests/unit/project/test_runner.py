@@ -9,7 +9,6 @@ import tomllib
 from collections import Counter
 
 import pytest
-import yaml
 
 from scripts.lib import runner
 from scripts.lib.host import environments, interpreter
@@ -68,14 +67,14 @@ def test_parallel_runs_report_all_failures(order, tmp_path):
 def test_damaged_environment_is_rebuilt(lost, tmp_path, monkeypatch):
     venv, builds = tmp_path / ".venv", []
 
-    def make(python, folder):
-        builds.append(folder)
-        for name in ("lib/pytest.py", "pyvenv.cfg", "bin/python"):
-            (folder / name).parent.mkdir(parents=True, exist_ok=True)
-            (folder / name).touch()
+    def run(command):
+        if "--clear" in command:
+            builds.append(command)
+            for name in ("lib/pytest.py", "pyvenv.cfg", "bin/python"):
+                (venv / name).parent.mkdir(parents=True, exist_ok=True)
+                (venv / name).touch()
 
-    monkeypatch.setattr(environments, "_make", make)
-    monkeypatch.setattr(environments, "_run", lambda command: None)
+    monkeypatch.setattr(environments, "_run", run)
     for _ in range(2):
         environments.environment(venv, ROOT / "requirements/runtime.txt")
     assert len(builds) == 1
@@ -93,7 +92,7 @@ def test_run_stops_after_the_first_failed_stage(tmp_path, monkeypatch):
         """
     )
     python.chmod(0o755)
-    monkeypatch.setattr(runner, "prepare", lambda on_newest_python: str(python))
+    monkeypatch.setattr(runner, "prepare", lambda: str(python))
     results = {"first": "", "second": "<failure/>", "third": ""}
     counts = Counter()
     runner.run_stages([Stage([Command(name, [result])]) for name, result in results.items()], counts)
@@ -125,6 +124,11 @@ def test_tests_that_share_a_fixture_run_on_one_worker_in_order(tmp_path):
     assert "20 passed" in done.stdout
 
 
+def write_python(folder, body):
+    (folder / "python3.15").write_text(f"#!/bin/sh\n{body}\n")
+    (folder / "python3.15").chmod(0o755)
+
+
 def run_as_old_python(script, path):
     """Run a script in an interpreter that reports version 3.9."""
     program = (
@@ -135,19 +139,20 @@ def run_as_old_python(script, path):
 
 
 @pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
-def test_old_python_names_the_version_that_is_needed(script, tmp_path):
+@pytest.mark.parametrize("has_inactive_shim", [False, True])
+def test_old_python_names_the_version_that_is_needed(script, has_inactive_shim, tmp_path):
+    if has_inactive_shim:
+        write_python(tmp_path, "exit 127")
     done = run_as_old_python(script, tmp_path)
     assert done.returncode == 1
-    assert done.stderr == f"{script}: Python 3.11 or newer is needed; this is 3.9, and PATH has no newer one\n"
+    assert done.stderr == f"{script}: Python 3.15 or newer is needed; this is 3.9, and PATH has no python3.15\n"
 
 
 @pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
 def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
-    for name, body in {"python3.14": "exit 127", "python3.12": 'echo "3.12 runs $*"'}.items():
-        (tmp_path / name).write_text(f"#!/bin/sh\n{body}\n")
-        (tmp_path / name).chmod(0o755)
+    write_python(tmp_path, 'echo "3.15 runs $*"')
     done = run_as_old_python(script, tmp_path)
-    assert (done.returncode, done.stdout) == (0, f"3.12 runs {script} --help\n")
+    assert (done.returncode, done.stdout) == (0, f"3.15 runs {script} --help\n")
 
 
 @pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "scripts/lib/host/interpreter.py"])
@@ -157,11 +162,10 @@ def test_launchers_parse_on_python_3_6(path):
     assert "__future__" not in source
 
 
-def test_classifiers_workflow_and_ci_name_the_supported_pythons():
+def test_project_files_name_the_required_python():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    workflow = yaml.safe_load((ROOT / ".github/workflows/ci.yml").read_text())
-    supported = list(interpreter.SUPPORTED)
-    assert project["requires-python"] == f">={supported[0]}"
-    assert re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])) == supported
-    assert workflow["jobs"]["quick"]["strategy"]["matrix"]["python"] == supported
-    assert f"version={supported[-1]} " in (ROOT / ".ci/run").read_text()
+    required = interpreter.REQUIRED
+    assert project["requires-python"] == f">={required}"
+    assert re.findall(r"Python :: (3\.\d+)", " ".join(project["classifiers"])) == [required]
+    assert (ROOT / ".python-version").read_text() == f"{required}\n"
+    assert f"BASE_IMAGE=python:{required}-" in (ROOT / "Dockerfile").read_text()

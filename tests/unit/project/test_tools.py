@@ -1,19 +1,12 @@
-"""Format, lint and types; the site; and what stands on Python's own library, on the newest Python of the machine."""
+"""Format, lint, types and the site."""
 
 import subprocess
 import sys
 
 import pytest
 
-from scripts.lib.host.environments import environment, newest
 from scripts.lib.host.network import online
 from tests.support.processes import ROOT
-
-NEXT_TO_ASYNCIO = (
-    "env/test_*.py", "runtime/test_*.py", "http/test_tls.py", "http/test_transport.py", "http/test_streaming.py",
-    "wire/test_msgpack.py", "sim/test_process.py", "server/test_snapshot_rpc.py", "api/test_tls.py",
-    "api/test_relay.py",
-)  # fmt: skip
 
 
 def assert_succeeds(*words):
@@ -40,14 +33,3 @@ def test_types_pass_mypy():
 def test_site_builds_without_dead_links():
     with online():
         assert_succeeds(sys.executable, "scripts/site")
-
-
-@pytest.mark.long
-def test_asyncio_tests_pass_on_newer_python():
-    if not (interpreter := newest()):
-        pytest.skip("this machine has no newer Python")
-    venv = ROOT / f".venv-{interpreter.rpartition('python')[2]}"
-    python = environment(venv, ROOT / "requirements/test.txt", python=interpreter)
-    files = sorted(path for pattern in NEXT_TO_ASYNCIO for path in (ROOT / "tests" / "unit").glob(pattern))
-    assert_succeeds(python, "-m", "pytest", "-m", "not (process or long)", *files)
-    assert_succeeds(python, "-m", "pyconsul_agent.sim", "--seeds", "2", "-q")
