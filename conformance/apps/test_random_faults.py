@@ -9,7 +9,6 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 from pydantic import BaseModel
@@ -22,7 +21,6 @@ from tests.support.waiting import PATIENCE_S, wait_for
 
 pytestmark = pytest.mark.long
 
-T = TypeVar("T")
 
 SEEDS = [int(seed) for seed in os.environ.get("PYCONSUL_FAULT_SEEDS", "1,2").split(",")]
 EXTRA_FAULTS = 3
@@ -48,7 +46,7 @@ class Settings(BaseModel, frozen=True):
     revision: int = 0
 
 
-def retried(request: Callable[[], T]) -> T:
+def retried[T](request: Callable[[], T]) -> T:
     """Repeat an operator's request until the cluster accepts it."""
 
     def attempt() -> list[T]:

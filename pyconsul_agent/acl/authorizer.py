@@ -13,11 +13,9 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.rules import DENY, LEVELS, LIST, READ, WRITE, Rule, Rules
-
-NameT = TypeVar("NameT", str, bytes)
 
 WILDCARD = "*"
 """The wildcard that matches all services in an intention."""
@@ -29,7 +27,7 @@ As in Consul, only lowercase levels are recognized; see `merge_policies`.
 """
 
 
-class NameRules(Generic[NameT]):
+class NameRules[NameT: (str, bytes)]:
     """The access levels for one resource kind: exact rules, prefix rules and a default for all other names."""
 
     __slots__ = (
@@ -139,7 +137,7 @@ def _merge_casefolded_rules(levels: Mapping[str, int]) -> dict[str, int]:
     return folded_levels
 
 
-def _longest_prefix_indexes(names: Sequence[NameT]) -> list[int]:
+def _longest_prefix_indexes[NameT: (str, bytes)](names: Sequence[NameT]) -> list[int]:
     """Return, for each of the sorted names, the index of its longest proper prefix in the list, or -1."""
     result: list[int] = []
     for name in names:
@@ -372,7 +370,7 @@ def _stronger_level(level: str, other_level: str) -> str:
     return other_level if _PRECEDENCE_BY_LEVEL.get(other_level, 0) > _PRECEDENCE_BY_LEVEL.get(level, 0) else level
 
 
-def _name_rules(
+def _name_rules[NameT: (str, bytes)](
     exact_levels: Mapping[NameT, int],
     prefixes: Mapping[NameT, int],
     default: int,

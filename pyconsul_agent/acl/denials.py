@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import PermissionDenied
 from pyconsul_agent.wire.go.gotypes import quote
-
-ErrorT = TypeVar("ErrorT", bound=Exception)
 
 ANONYMOUS_HINT = ". The anonymous token is used implicitly when a request does not specify a token."
 
@@ -21,7 +19,7 @@ def require_allowed(is_allowed: bool, permission: str = "", on: str | bytes = ""
         raise PermissionDenied(lacks=permission, on=on)
 
 
-def explain_denial(error: ErrorT, caller: ResolvedToken | None) -> ErrorT | PermissionDenied:
+def explain_denial[ErrorT: Exception](error: ErrorT, caller: ResolvedToken | None) -> ErrorT | PermissionDenied:
     """Add the token and the missing permission to a denial's text. Other errors are returned unchanged."""
     if not isinstance(error, PermissionDenied) or not error.lacks or caller is None:
         return error

@@ -10,7 +10,7 @@ Rows are never modified in place, and a reply that needs no filtering is returne
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.access import Filter
 from pyconsul_agent.acl.authorizer import Authorizer, NameRules
@@ -66,12 +66,11 @@ from pyconsul_agent.structs.requests import (
 )
 from pyconsul_agent.structs.topology import IndexedServiceTopology
 
-ReplyT = TypeVar("ReplyT")
 HIDDEN = "<hidden>"
 """The placeholder for a redacted secret."""
 
 
-def filter_reply(reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
+def filter_reply[ReplyT](reply: ReplyT, authorizer: Authorizer) -> tuple[ReplyT, bool]:
     """Return the part of a reply that the caller may see, and whether anything was removed.
 
     Raises KeyError if there is no filter for the reply's type.
@@ -249,10 +248,7 @@ def _filter_explained_query(
     return (reply if query is reply.query else replace(reply, query=query)), False
 
 
-TokenT = TypeVar("TokenT", ACLToken, ACLTokenListStub)
-
-
-def redacted_token(token: TokenT, authorizer: Authorizer) -> TokenT:
+def redacted_token[TokenT: (ACLToken, ACLTokenListStub)](token: TokenT, authorizer: Authorizer) -> TokenT:
     """Redact the token's secret unless the caller may see secrets."""
     return token if authorizer.acl_write() else replace(token, secret_id=HIDDEN)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
 from pyconsul_agent.errors import Forbidden, RPCError
@@ -12,7 +12,6 @@ from pyconsul_agent.primitives.record import Record
 if TYPE_CHECKING:  # agents without ACLs never import this module
     from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 
-T = TypeVar("T")
 
 ANONYMOUS = "anonymous"
 """The secret used for requests that have no token."""
@@ -88,7 +87,7 @@ class TokenResolver(Protocol):
         This waits for unresponsive servers only if `down_policy` would deny the request.
         """
 
-    def run_while_authorized(
+    def run_while_authorized[T](
         self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
     ) -> Awaitable[T]:
         """Return the result of `awaitable`.
@@ -111,7 +110,7 @@ class UnrestrictedResolver:
 
     resolve_promptly = resolve
 
-    def run_while_authorized(
+    def run_while_authorized[T](
         self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
     ) -> Awaitable[T]:
         return awaitable

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Generic, TypeVar
-
 from pyconsul_agent.primitives.bounded import BoundedCache
-
-ValueT = TypeVar("ValueT")
 
 CACHE_ENTRIES_MAX = 8192
 
 
-class RowCache(Generic[ValueT]):
+class RowCache[ValueT]:
     """An LRU cache of rows by key. Missing rows are never cached."""
 
     def __init__(self, ttl_s: float, entries_max: int = CACHE_ENTRIES_MAX) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import WRITE
@@ -17,13 +16,11 @@ from pyconsul_agent.structs.prepared_query import PreparedQuery
 from pyconsul_agent.structs.session import Session
 from pyconsul_agent.structs.txn import TxnResult
 
-RowT = TypeVar("RowT")
-
 PUBLIC_KINDS = tuple(sorted(kind for kind, row in KINDS.items() if row.rights is Rights.PUBLIC))
 """The config entry kinds that every caller may read."""
 
 
-def visible_rows(
+def visible_rows[RowT](
     rows: tuple[RowT, ...] | None, authorizer: Authorizer, is_visible: Callable[[Authorizer, RowT], bool]
 ) -> tuple[RowT, ...] | None:
     """Return the visible rows. If all are visible, the same tuple object is returned."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Iterable, Mapping, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
@@ -14,14 +14,11 @@ from pyconsul_agent.structs.requests import SnapshotRequest, TransferLeaderReque
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-
 
 class Caller(Protocol):
     """Makes RPC calls: directly to the local dispatcher on a server, and through the router on a client."""
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call `method`. Raises RPCError with Consul's error text, wrapped as Consul wraps it."""
 
 
@@ -94,7 +91,7 @@ class Delegate(Caller, Snapshotter, Protocol):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         """Ask the leader to transfer leadership to another server. Raises RPCError."""
 
-    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call_peering[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a peering method. This is separate from `call` because Consul servers offer these only over gRPC."""
 
     async def leave(self) -> None:

@@ -25,7 +25,7 @@ DNS questions (`interfaces.dns.direct`). `tests/sim/shortcuts/test_read_shortcut
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Generator
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.errors import DecodeError, RPCError
@@ -33,10 +33,6 @@ from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback, is_plain_read
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-ResultT = TypeVar("ResultT")
 
 
 class ReadFastPath(Protocol):
@@ -56,10 +52,10 @@ class ReadFastPath(Protocol):
         Returns None unless this server may serve the read and knows a leader.
         """
 
-    def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
+    def answer[ReplyT](self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
         """Return the reply from this server's state, or None if that would require waiting or forwarding."""
 
-    async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+    async def decode[ReplyT](self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """Decode a reply as the general path does, in slices if it is large. Raises RPCError."""
 
     def last_contact(self) -> int:
@@ -84,7 +80,7 @@ class _SuspendedCall:
 
 
 class _SuspendingCaller:
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         reply: ReplyT = await _SuspendedCall(method, request)
         return reply
 
@@ -101,14 +97,14 @@ class ReceivedReply:
         self._reads = fast_path
         self._server_caller = servers
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         data, self._reply_data = self._reply_data, None
         if data is None:
             return await self._server_caller.call(method, request)
         return await self._reads.decode(method, request, data)
 
 
-def decode_outcome(method: Method[Any, ReplyT], outcome: bytes | RPCError) -> ReplyT | RPCError:
+def decode_outcome[ReplyT](method: Method[Any, ReplyT], outcome: bytes | RPCError) -> ReplyT | RPCError:
     """Return the reply or the error to pass to `PlainRead.result`."""
     if isinstance(outcome, RPCError):
         return outcome
@@ -118,7 +114,7 @@ def decode_outcome(method: Method[Any, ReplyT], outcome: bytes | RPCError) -> Re
         return netrpc.undecodable_reply_error(error)
 
 
-class PlainRead(Generic[ResultT]):
+class PlainRead[ResultT]:
     """A handler split into two pure halves: building its RPC, and turning a reply into a result."""
 
     __slots__ = ("_body", "_start_handler", "_suspended_handler", "method", "request")

@@ -12,16 +12,15 @@ import asyncio
 from asyncio import CancelledError, _enter_task, _leave_task, _register_task, current_task
 from collections.abc import Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from pyconsul_agent.aio.senders import Sender
 
-T = TypeVar("T")
 Work = Coroutine[Any, Any, None]
 
 
-class PendingResult(Generic[T]):
+class PendingResult[T]:
     """A result that a callback delivers to a single waiting job or task. A second waiter gets RuntimeError."""
 
     __slots__ = ("_is_set", "_loop", "_result", "_waiter")

@@ -5,11 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable, Generator
-from typing import TypeVar
 
 from pyconsul_agent.aio.timeouts import sleep
-
-T = TypeVar("T")
 
 TURNS_PER_ITERATION = 4
 WAKES_PER_ITERATION = 64
@@ -29,7 +26,7 @@ class Pacer:
             await sleep(0)
 
 
-async def run_paced(steps: Generator[None, None, T]) -> T:
+async def run_paced[T](steps: Generator[None, None, T]) -> T:
     """Run sliced work (`structs.slices`), yielding to the loop between slices, and return its result."""
     try:
         while True:

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.api.calls import Call, Query, encode_body, request_target
 from pyconsul_agent.api.endpoints.hidden_results import HiddenResults
@@ -22,8 +22,6 @@ from pyconsul_agent.env import boot_clock
 
 if TYPE_CHECKING:
     from pyconsul_agent.api.connection import Connection
-
-T = TypeVar("T")
 
 
 class Caller:
@@ -66,7 +64,7 @@ class Caller:
         """Return the time in seconds on a clock that keeps running while the system is suspended."""
         return boot_clock.now()
 
-    async def perform(self, call: Call[T]) -> T:
+    async def perform[T](self, call: Call[T]) -> T:
         """Perform a call and return its result. Raises APIError or NoAnswer."""
         for prelude in self.preludes:
             started_at = self.now()
@@ -77,13 +75,13 @@ class Caller:
         may_retry = call.is_acl_lookup or call.path == SERVICE_NAMES or reply.is_filtered is None
         return await self.result(self._with_remaining_timeout(call, started_at) if may_retry else call, reply)
 
-    def _with_remaining_timeout(self, call: Call[T], started_at: float) -> Call[T]:
+    def _with_remaining_timeout[T](self, call: Call[T], started_at: float) -> Call[T]:
         """Return the call with its timeout reduced by the time elapsed since `started_at`, for a follow-up request."""
         if call.timeout_s is None:
             return call
         return replace(call, timeout_s=max(started_at + call.timeout_s - self.now(), 0))
 
-    async def result(self, call: Call[T], reply: Reply) -> T:
+    async def result[T](self, call: Call[T], reply: Reply) -> T:
         """Parse the response to a call, sending a follow-up request if it is ambiguous. Raises APIError or NoAnswer."""
         try:
             value = call.result(reply)
@@ -164,7 +162,7 @@ class BlockingCaller(Caller):
             raise _Stopped
 
 
-def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](work: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only a BlockingCaller, and return its result."""
     try:
         work.send(None)

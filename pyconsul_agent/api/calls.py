@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from typing import Any, Generic, SupportsIndex, TypedDict, TypeVar
+from typing import Any, SupportsIndex, TypedDict
 from urllib.parse import quote, urlencode
 
 from pyconsul_agent.api.connection import validate_token
@@ -16,7 +16,6 @@ from pyconsul_agent.api.endpoints.peer_reads import peer_reader
 from pyconsul_agent.api.errors import APIError, BadName, NotFound, error_for_response
 from pyconsul_agent.api.transport import NOT_FOUND, Reply
 
-T = TypeVar("T", covariant=True)
 Query = Mapping[str, str | int | bool | Sequence[str] | None]
 """Query parameters. None, False and empty values are omitted, and True is sent as "true"."""
 PARSE_ERRORS = (KeyError, IndexError, TypeError, ValueError, AttributeError, OverflowError)
@@ -58,7 +57,7 @@ class ReadOptions(Options, total=False):
 
 
 @dataclass(slots=True)
-class Call(Generic[T]):
+class Call[T]:
     """An API request, together with the function that parses its response.
 
     `read` receives the decoded JSON, or None for a 404 that is listed in `accepted`. If `is_raw` is set, it receives
@@ -131,7 +130,7 @@ class Call(Generic[T]):
         return reply.body.lstrip().startswith((b"<", b"404 page", b"Invalid URL path"))
 
 
-def read_call(
+def read_call[T](
     path: str,
     read: Callable[[Any], T],
     options: ReadOptions,
@@ -156,7 +155,7 @@ def read_call(
     )
 
 
-def write_call(
+def write_call[T](
     method: str, path: str, read: Callable[[Any], T], options: Options, body: Any = None, query: Query | None = None
 ) -> Call[T]:
     """Build a write call that returns JSON. `body` is either bytes or a JSON-serializable object."""

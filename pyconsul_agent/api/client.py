@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import (
@@ -34,7 +34,7 @@ from pyconsul_agent.api.endpoints.peerings import Peerings
 from pyconsul_agent.api.endpoints.queries import Queries
 from pyconsul_agent.api.endpoints.sessions import Sessions
 from pyconsul_agent.api.endpoints.txn import Txn, TxnResult, transaction
-from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings, S
+from pyconsul_agent.api.live_settings import BlockingLiveSettings, LiveSettings
 from pyconsul_agent.api.locking.elections import BlockingElection, Election
 from pyconsul_agent.api.locking.holds import SIGTERM_GRACE_S, LockHold, LockSettings
 from pyconsul_agent.api.locking.locks import BlockingLock, Lock
@@ -56,8 +56,9 @@ from pyconsul_agent.api.rows import first_item_parser
 from pyconsul_agent.api.serving.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.watching import Watch, wait_text
 
-P = ParamSpec("P")
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from pydantic import BaseModel
+
 
 LEADER_KEY = "service/{}/leader"
 _OPERATION_GROUPS = {
@@ -174,7 +175,7 @@ class Client(AwaitedCalls):
         super().__init__(caller)
         self.kv: AwaitedKV = cast("AwaitedKV", KV(caller))
 
-    def watch(
+    def watch[**P, T](
         self, read: Callable[P, Coroutine[Any, Any, T]], /, *arguments: P.args, **named: P.kwargs
     ) -> AsyncGenerator[T]:
         """Yield the result of a read immediately and after each change.
@@ -297,7 +298,7 @@ class Client(AwaitedCalls):
         """
         return Election(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost, grace)
 
-    def live_settings(
+    def live_settings[S: BaseModel](
         self,
         model: type[S],
         prefix: str,
@@ -321,7 +322,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         super().__init__(caller)
         self.kv: BlockingKV = BlockingKV(caller)
 
-    def watch(self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T]:
+    def watch[**P, T](self, read: Callable[P, T], /, *arguments: P.args, **named: P.kwargs) -> Generator[T]:
         """Yield the result of a read immediately and after each change.
 
         For example: `for nodes in consul.watch(consul.catalog.nodes)`.
@@ -436,7 +437,7 @@ class BlockingClient(BlockingCalls, blocking=True):
         """
         return BlockingElection(self._caller, LEADER_KEY.format(name), candidate, ttl, on_elected, on_lost, grace)
 
-    def live_settings(
+    def live_settings[S: BaseModel](
         self,
         model: type[S],
         prefix: str,

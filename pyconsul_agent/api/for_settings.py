@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import is_dataclass
 from http import HTTPStatus
 from types import UnionType
-from typing import Annotated, Any, Generic, Literal, TypeGuard, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, TypeGuard, Union, get_args, get_origin
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import ReadOptions
@@ -21,13 +21,11 @@ with require_extra("settings", "pydantic_settings"):
 from pydantic import AliasChoices, AliasPath, BaseModel, RootModel, ValidationError
 from pydantic.fields import FieldInfo
 
-S = TypeVar("S", bound=BaseModel)
-
 PROBES_MAX = 256
 """The maximum number of missing keys to probe when checking the token's permissions."""
 
 
-class SettingsKeys(Generic[S]):
+class SettingsKeys[S: BaseModel]:
     """Maps the keys under a prefix to the fields of a pydantic model."""
 
     def __init__(self, model: type[S], prefix: str) -> None:

@@ -6,7 +6,7 @@ import contextvars
 import inspect
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller
 from pyconsul_agent.api.log import LOG
@@ -14,8 +14,6 @@ from pyconsul_agent.api.log import LOG
 if TYPE_CHECKING:
     import asyncio
 
-F = TypeVar("F", bound=Callable[..., object])
-T = TypeVar("T")
 
 SLOW_CALLBACK_S = 10.0
 
@@ -57,7 +55,7 @@ class Job:
         return self._runner.done()
 
 
-def check_callback(name: str, callback: F | None, caller: Caller) -> F | None:
+def check_callback[F: Callable[..., object]](name: str, callback: F | None, caller: Caller) -> F | None:
     """Validate and return a user callback. Raises TypeError if this kind of caller cannot run it."""
     if callback is not None and not callable(callback):
         raise TypeError(f"{name} must be a function, not {type(callback).__name__}")
@@ -110,7 +108,7 @@ def _should_propagate(caller: Caller, error: BaseException) -> bool:
     return True
 
 
-class LatestValueQueue(Generic[T]):
+class LatestValueQueue[T]:
     """Passes values to one worker at a time. A worker that falls behind gets only the newest."""
 
     def __init__(self) -> None:

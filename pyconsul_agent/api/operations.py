@@ -10,15 +10,11 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeVar, cast, overload
+from typing import Any, Concatenate, Generic, Protocol, TypeVar, cast, overload
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller, run_blocking
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.watching import Watch
-
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R", covariant=True)
 
 
 class Awaited:
@@ -29,12 +25,8 @@ class Blocking:
     """Marks a client or group whose calls block until they complete."""
 
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    M = typing_extensions.TypeVar("M", default=Awaited)
-else:
-    M = TypeVar("M")
+M = TypeVar("M", default=Awaited)
+"""Whether calls are `Awaited` or `Blocking`. All groups share this variable, with its default and invariance."""
 
 
 class Group(Generic[M]):
@@ -64,7 +56,7 @@ def _blocking_class(kind: Any) -> type[Group[Any]]:
     return type(kind.__name__, (kind,), {"__doc__": kind.__doc__, "__module__": kind.__module__}, blocking=True)
 
 
-class Operation(Protocol[P, R]):
+class Operation[**P, R](Protocol):
     """The static type of a method decorated with `operation` or `procedure`."""
 
     @overload
@@ -73,7 +65,7 @@ class Operation(Protocol[P, R]):
     def __get__(self, instance: object, owner: Any, /) -> Callable[P, Coroutine[Any, Any, R]]: ...
 
 
-class Watching(Protocol[P, R]):
+class Watching[**P, R](Protocol):
     """The static type of a method decorated with `watching` or `following`."""
 
     @overload
@@ -82,14 +74,14 @@ class Watching(Protocol[P, R]):
     def __get__(self, instance: object, owner: Any, /) -> Callable[P, AsyncGenerator[R]]: ...
 
 
-class Series(Protocol[R]):
+class Series[R](Protocol):
     """An endless stream of values."""
 
     async def next(self) -> R:
         """Wait for the next value. Implementations must await only a Caller."""
 
 
-def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
+def operation[**P, T](build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
     """Turn a method that builds a call into a method that performs it."""
 
     async def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
@@ -101,7 +93,7 @@ def operation(build: Callable[Concatenate[Any, P], Call[T]]) -> Operation[P, T]:
     return cast("Operation[P, T]", _attach_blocking(build, awaited, blocking))
 
 
-def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Operation[P, T]:
+def procedure[**P, T](run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Operation[P, T]:
     """Turn a coroutine that makes several calls into an operation.
 
     The coroutine must await only its group's caller, and cannot be watched.
@@ -115,7 +107,7 @@ def procedure(run: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]) -> Ope
     return cast("Operation[P, T]", run)
 
 
-def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]:
+def following[**P, T](build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]:
     """Turn a method that returns a custom Series into a generator of its values."""
 
     def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T]:
@@ -127,7 +119,7 @@ def following(build: Callable[Concatenate[Any, P], Series[T]]) -> Watching[P, T]
     return cast("Watching[P, T]", _attach_blocking(build, awaited, blocking, is_watch=True, builds_call=False))
 
 
-def watching(build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
+def watching[**P, T](build: Callable[Concatenate[Any, P], Call[T]]) -> Watching[P, T]:
     """Turn a method that builds a call into a generator that watches the call's result."""
 
     def awaited(self: Group[Any], /, *arguments: P.args, **kwargs: P.kwargs) -> AsyncGenerator[T]:
@@ -169,13 +161,13 @@ def call_of(method: Callable[..., Any], /, *arguments: Any, **kwargs: Any) -> Ca
     return call
 
 
-async def awaited_values(watch: Series[T]) -> AsyncGenerator[T]:
+async def awaited_values[T](watch: Series[T]) -> AsyncGenerator[T]:
     """Yield a watch's values from an async generator."""
     while True:
         yield await watch.next()
 
 
-def blocking_values(watch: Series[T]) -> Generator[T]:
+def blocking_values[T](watch: Series[T]) -> Generator[T]:
     """Yield a watch's values from a blocking generator."""
     while True:
         yield run_blocking(watch.next())

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 from pyconsul_agent.errors import ConfigError
-
-T = TypeVar("T")
 
 FILE_BYTES_MAX = 4 * 1024 * 1024
 """The maximum number of bytes of a file that are compared to detect a change."""
 
 
-class ReloadingValue(Generic[T]):
+class ReloadingValue[T]:
     """The last valid value loaded from files whose paths come from environment variables.
 
     Threads share this object without a lock. At worst, two of them load the same files.

@@ -13,18 +13,16 @@ import functools
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
 from types import NoneType, UnionType
-from typing import Any, NoReturn, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, NoReturn, get_args, get_origin, get_type_hints
 
 from pyconsul_agent.api.durations import to_seconds
 
-T = TypeVar("T")
-V = TypeVar("V")
-Reader = Callable[[Any], T]
+type Reader[T] = Callable[[Any], T]
 
 ACRONYMS = {"id", "ttl", "dns", "pem", "wan"}
 
 
-class FrozenDict(dict[str, V]):
+class FrozenDict[V](dict[str, V]):
     """An immutable, hashable dict. Use `{**original, "Key": value}` to create a modified copy."""
 
     __slots__ = ()
@@ -60,27 +58,27 @@ def json_key(name: str) -> dict[str, str]:
     return {"go": name}
 
 
-def parser_for(kind: type[T]) -> Reader[T]:
+def parser_for[T](kind: type[T]) -> Reader[T]:
     """Return a parser for a value of the given type."""
     return _reader(kind)
 
 
-def optional_parser(kind: type[T]) -> Reader[T | None]:
+def optional_parser[T](kind: type[T]) -> Reader[T | None]:
     """Return a parser for a value of the given type that maps null to None."""
     return lambda value: None if value is None else _reader(kind)(value)
 
 
-def list_parser(kind: type[T]) -> Reader[list[T]]:
+def list_parser[T](kind: type[T]) -> Reader[list[T]]:
     """Return a parser for a list of values of the given type."""
     return lambda values: list(map(_reader(kind), _require_type(list, values)))
 
 
-def first_item_parser(kind: type[T]) -> Reader[T | None]:
+def first_item_parser[T](kind: type[T]) -> Reader[T | None]:
     """Return a parser that extracts the first item of a list, or None if the list is empty."""
     return lambda values: next(iter(list_parser(kind)(values)), None)
 
 
-def mapping_parser(kind: type[T]) -> Reader[Mapping[str, T]]:
+def mapping_parser[T](kind: type[T]) -> Reader[Mapping[str, T]]:
     """Return a parser for a JSON object whose values have the given type."""
     return lambda values: FrozenDict({key: _reader(kind)(value) for key, value in _require_type(dict, values).items()})
 

@@ -5,20 +5,18 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import NoAnswer, RequestTimeout
 from pyconsul_agent.api.log import LOG
 
-T = TypeVar("T")
-
 IN_FLIGHT_S = 2.0
 """How long a cancelled task waits for an in-flight write, so that the request that undoes it cannot arrive first."""
 
 
-async def shielded(caller: Caller, work: Coroutine[Any, Any, T], patience_s: float | None = None) -> T:
+async def shielded[T](caller: Caller, work: Coroutine[Any, Any, T], patience_s: float | None = None) -> T:
     """Run `work` to completion, deferring any cancellation of the calling task until it has finished.
 
     With `patience_s`, the work is cancelled too if it is still running that long after the caller was cancelled.
@@ -71,7 +69,7 @@ def _anyio_shield() -> AbstractContextManager[object]:
     return scope
 
 
-async def perform_idempotent(caller: Caller, call: Call[T]) -> T:
+async def perform_idempotent[T](caller: Caller, call: Call[T]) -> T:
     """Perform an idempotent call, retrying once if its connection breaks."""
     try:
         return await caller.perform(call)

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import Generic, TypeVar
 
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER
 from pyconsul_agent.primitives.backoff import backoff_s
-
-T = TypeVar("T")
 
 WAIT_S = 60.0
 FAILOVER_WAIT_S = 10.0
@@ -36,7 +33,7 @@ def longest_wait_s(caller: Caller) -> float:
     return FAILOVER_WAIT_S if caller.connection is not None and caller.connection.fallbacks else WAIT_S
 
 
-class Watch(Generic[T]):
+class Watch[T]:
     """Produces the current result of a read, followed by each changed result. Intermediate values may be skipped."""
 
     def __init__(self, caller: Caller, call: Call[T]) -> None:

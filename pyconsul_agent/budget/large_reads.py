@@ -12,15 +12,13 @@ import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
 from contextvars import ContextVar
-from typing import Self, TypeVar
+from typing import Self
 
 from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.budget.cache_budget import MIB
 from pyconsul_agent.errors import ReadsOverloaded, RPCError
 from pyconsul_agent.primitives.backoff import backoff_s
-
-T = TypeVar("T")
 
 COMPUTING_MAX = 2
 """How many large replies are computed, encoded or decoded at a time."""
@@ -175,7 +173,7 @@ class Reader:
         finally:
             self._reads.computing.release()
 
-    async def repeat(self, read: Callable[[], Awaitable[T]]) -> T:
+    async def repeat[T](self, read: Callable[[], Awaitable[T]]) -> T:
         """Repeat a read that did not fit beside others, here or on a server. Raises RPCError.
 
         The size of a reply is known only once it is there, and reads that waited with a part of their memory could
@@ -217,7 +215,7 @@ def reserve(size: int) -> None:
         reader.resize(reader.size + size)
 
 
-async def repeat_if_overloaded(read: Callable[[], Awaitable[T]]) -> T:
+async def repeat_if_overloaded[T](read: Callable[[], Awaitable[T]]) -> T:
     """Run a read that does not block, and repeat it in its turn if it does not fit beside others."""
     try:
         return await read()
@@ -228,7 +226,7 @@ async def repeat_if_overloaded(read: Callable[[], Awaitable[T]]) -> T:
     return await reader.repeat(read)
 
 
-async def run_in_turn(steps: Generator[None, None, T]) -> T:
+async def run_in_turn[T](steps: Generator[None, None, T]) -> T:
     """Like `run_paced`, but a request waits for its turn after the first slice. Small work ends before that."""
     try:
         next(steps)

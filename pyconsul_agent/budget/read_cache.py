@@ -8,12 +8,8 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Generic, TypeVar
 
 from pyconsul_agent.budget.cache_budget import CacheBudget
-
-KeyT = TypeVar("KeyT", bound=Hashable)
-ValueT = TypeVar("ValueT")
 
 IDLE_S = 60.0
 """An entry expires when it has not been used for between one and two of these intervals."""
@@ -26,7 +22,7 @@ RECENT_S = 180.0
 """The interval at which requested keys are forgotten. An entry for a rarer request would expire before its use."""
 
 
-class _Entry(Generic[ValueT]):
+class _Entry[ValueT]:
     __slots__ = ("is_used", "size", "value")
 
     def __init__(self, value: ValueT, size: int) -> None:
@@ -35,7 +31,7 @@ class _Entry(Generic[ValueT]):
         self.is_used = True
 
 
-class ReadCache(Generic[KeyT, ValueT]):
+class ReadCache[KeyT: Hashable, ValueT]:
     """A least-recently-used cache that is bounded by a shared budget, and that releases idle entries.
 
     Ask `admits` before adding a key, so that requests that never repeat do not evict those that do.

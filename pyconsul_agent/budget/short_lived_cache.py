@@ -5,19 +5,15 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 from pyconsul_agent.aio.pacing import Pacer
 from pyconsul_agent.budget.cache_budget import CacheBudget
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 TTL_S = 5.0
 ENTRIES_MAX = 1024
 
 
-class ShortLivedCache(Generic[KeyT, ValueT]):
+class ShortLivedCache[KeyT, ValueT]:
     """A cache that is bounded by time and by a shared budget. Its older entries get an eighth of that."""
 
     def __init__(self, budget: CacheBudget) -> None:

@@ -9,7 +9,7 @@ import errno
 import os
 import socket
 from collections.abc import Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives.hostport import split
@@ -26,8 +26,6 @@ from pyconsul_agent.wire.ipc import (
     encode,
 )
 from pyconsul_agent.wire.msgpack import build
-
-T = TypeVar("T")
 
 DIAL_TIMEOUT_S = 10.0
 ANSWER_BYTES_MAX = 64 * 1024 * 1024
@@ -73,7 +71,7 @@ class IPCClient:
         self._send(command, body)
         self._read_header()
 
-    def ask(self, command: str, form: type[T], body: object | None = None) -> T:
+    def ask[T](self, command: str, form: type[T], body: object | None = None) -> T:
         """Send a command and return its response body. Raises IPCError."""
         self._send(command, body)
         error = self._error_of_header()

@@ -8,7 +8,7 @@ from __future__ import annotations
 import ipaddress
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import Concatenate, ParamSpec
+from typing import Concatenate
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.ipc_client import DialFailed, IPCClient, IPCError
@@ -20,10 +20,7 @@ EXIT_NOTHING_TO_SHOW = 2
 AGENT_TYPE_BY_ROLE = {"consul": "server", "node": "client"}
 
 
-More = ParamSpec("More")
-
-
-def _with_connection(
+def _with_connection[**More](
     error_prefix: str,
 ) -> Callable[[Callable[Concatenate[Context, IPCClient, More], int]], Callable[Concatenate[Context, str, More], int]]:
     """Wrap a command that takes a connection so that it takes an address. Errors become one line and exit code 1."""

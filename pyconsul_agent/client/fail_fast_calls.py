@@ -2,16 +2,11 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pyconsul_agent.client.router import Router
 from pyconsul_agent.errors import NoLeader, RPCRateExceeded
 from pyconsul_agent.structs.methods import STATUS_LEADER, Method
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta, QueryOptions
 from pyconsul_agent.telemetry.meters import RPCMeter
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
 
 
 class FailFastCalls:
@@ -26,7 +21,7 @@ class FailFastCalls:
         self._router = router
         self._meter = meter
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a server. Raises RPCError."""
         router = self._router
         has_failed = True

@@ -10,7 +10,6 @@ import asyncio
 import math
 import random
 from collections.abc import Awaitable, Callable, Collection
-from typing import TypeVar
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.senders import end_hold
@@ -44,9 +43,6 @@ from pyconsul_agent.structs.methods import STATUS_LEADER, STATUS_PING, Empty, Me
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryOptions, SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.telemetry.log_limits import LimitLog
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
 
 AskSnapshot = Callable[[ServerAddress, SnapshotRequest, Archive], Awaitable[SnapshotAnswer]]
 
@@ -176,7 +172,7 @@ class Router:
             self._leader_hint.drop(server)
             self._pool.forget(server)
 
-    async def call(
+    async def call[RequestT, ReplyT](
         self, method: Method[RequestT, ReplyT], request: RequestT, *, wait_for_leader: bool = True
     ) -> ReplyT:
         """Call a server. Raises RPCError with Consul's error message, or NoServers if none is known.
@@ -328,7 +324,7 @@ def _is_own_connection_lost(error: RPCError) -> bool:
     return isinstance(error, Unsent) or has_code(error, ErrorCode.OWN_CONNECTION_CLOSED)
 
 
-def _goes_to_leader(method: Method[RequestT, ReplyT], request: RequestT) -> bool:
+def _goes_to_leader[RequestT, ReplyT](method: Method[RequestT, ReplyT], request: RequestT) -> bool:
     """Return whether a call is best sent to the leader.
 
     A blocking query is not, because a follower transparently retries it after an election.

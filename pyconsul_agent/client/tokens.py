@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import TypeVar
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.policies import AuthorizerCache, recovery_authorizer
@@ -14,8 +13,6 @@ from pyconsul_agent.env.base import Clock
 from pyconsul_agent.runtime.token_source import Call, TokenSource
 from pyconsul_agent.runtime.token_watch import TokenWatch
 from pyconsul_agent.runtime.tokens import RemoteTokens
-
-T = TypeVar("T")
 
 
 class ClientTokens:
@@ -62,7 +59,7 @@ class ClientTokens:
             return self._recovery_token
         return await self._tokens.resolve_promptly(secret)
 
-    def run_while_authorized(
+    def run_while_authorized[T](
         self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]
     ) -> Awaitable[T]:
         """Await `awaitable`, but cancel it if the token stops satisfying `is_authorized`."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.env.platforms import IS_UNIX, needs_unix_message
 from pyconsul_agent.errors import one_line
@@ -20,8 +20,6 @@ from pyconsul_agent.structs.service_rules import (
 from pyconsul_agent.structs.sidecars import NoSidecarPort, free_port
 from pyconsul_agent.wire.expectations import new_expectation_problem
 from pyconsul_agent.wire.go.mapstructure import DecodeResult, decode_file, go_kind, unwrap_single
-
-T = TypeVar("T")
 
 SINGULAR_KEYS: Mapping[str, str] = {"service": "services", "check": "checks"}
 """The keys that hold a single block, and the lists that those blocks are added to."""
@@ -47,7 +45,7 @@ ERROR_MESSAGES: Mapping[FaultSubject, str] = {
 # --- reading -------------------------------------------------------------------------------------------------------
 
 
-def read(
+def read[T](
     definition_type: type[T], path: str, value: Any, decode_result: DecodeResult, old_scripts: list[str]
 ) -> list[T]:
     """Read the definitions under one key.
@@ -65,7 +63,7 @@ def read(
     ]
 
 
-def _read(definition_type: type[T], path: str, block: Any, decode_result: DecodeResult, old_scripts: list[str]) -> T:
+def _read[T](definition_type: type[T], path: str, block: Any, decode_result: DecodeResult, old_scripts: list[str]) -> T:
     if not isinstance(block, dict):
         return decode_file(definition_type, block, path, decode_result)
     if definition_type is CheckDefinition:

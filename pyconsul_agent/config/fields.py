@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from types import MappingProxyType
-from typing import Any, TypedDict, TypeVar, Unpack
+from typing import Any, TypedDict, Unpack
 
 from pyconsul_agent.primitives.record import field
-
-T = TypeVar("T")
 
 Raw = Mapping[str, Any]
 """A decoded configuration block, mapping lowercase keys to strings, numbers, booleans, lists and nested blocks."""
@@ -107,7 +105,7 @@ def blocks(**options: Unpack[FieldOptions]) -> tuple[Raw, ...]:
     return _option("blocks", (), options)  # type: ignore[no-any-return]
 
 
-def definitions(definition_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
+def definitions[T](definition_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that are decoded as `definition_type`."""
     declaration: tuple[T, ...] = field(
         default=(), metadata={"kind": "blocks", "key": "", "form": definition_type, **options}
@@ -130,7 +128,7 @@ def section(default: Any, **options: Unpack[FieldOptions]) -> Any:
     return _option("section", default, options)
 
 
-def sections(element_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
+def sections[T](element_type: type[T], **options: Unpack[FieldOptions]) -> tuple[T, ...]:
     """Declare a list of blocks that each have the keys of `element_type`."""
     declaration: tuple[T, ...] = field(
         default=(), metadata={"kind": "blocks", "key": "", "element": element_type, **options}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Any, NoReturn, Self, cast
 
 from pyconsul_agent.aio.timeouts import timeout as time_limit
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
@@ -28,8 +28,6 @@ from pyconsul_agent.errors import ConsulError
 if TYPE_CHECKING:
     from pyconsul_agent.api.consul import Consul
     from pyconsul_agent.api.signatures.awaited import AwaitedKV
-
-T = TypeVar("T")
 
 
 class Agent(AgentProperties):
@@ -154,7 +152,7 @@ class Agent(AgentProperties):
             thread.run(self._member.end("has been stopped"))
             thread.close()
 
-    async def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the agent's event loop and return its result."""
         if self._thread is None or self._thread.loop.is_closed():
             coroutine.close()

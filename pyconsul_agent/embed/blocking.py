@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Concatenate, Self
 
 from pyconsul_agent.api import services
 from pyconsul_agent.api.caller import BlockingCaller
@@ -23,12 +23,8 @@ from pyconsul_agent.env.embedded.loop_thread import run_blocking
 if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul
 
-P = ParamSpec("P")
-T = TypeVar("T")
-TwinT = TypeVar("TwinT")
 
-
-class _BlockingWrapper(Generic[TwinT]):
+class _BlockingWrapper[TwinT]:
     """Base class for synchronous wrappers that delegate to an asyncio object."""
 
     def __init__(self, wrapped: TwinT) -> None:
@@ -39,7 +35,7 @@ class _BlockingWrapper(Generic[TwinT]):
         return repr(self.awaited).replace("<", "<sync.", 1)
 
 
-def _blocking(
+def _blocking[TwinT, **P, T](
     method: Callable[Concatenate[TwinT, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[_BlockingWrapper[TwinT], P], T]:
     @wraps(method)
@@ -50,7 +46,7 @@ def _blocking(
     return call
 
 
-class _Forwarded(Generic[T]):
+class _Forwarded[T]:
     """A descriptor that reads the attribute of the same name from the wrapped asyncio object."""
 
     def __set_name__(self, owner: type, name: str) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from itertools import product
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NoReturn, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
@@ -16,8 +16,6 @@ from pyconsul_agent.embed.faults import Faults
 from pyconsul_agent.embed.member import READY_TIMEOUT_S, Member, check_descriptors
 from pyconsul_agent.env.embedded.loop_thread import LoopThread
 from pyconsul_agent.errors import ConfigError, ConsulError
-
-T = TypeVar("T")
 
 POLL_INTERVAL_S = 0.01
 OWN_KEYS = {"server", "node_name", "node_id", "bind_addr", "advertise_addr", "bootstrap", "bootstrap_expect"}
@@ -289,7 +287,7 @@ class Cluster:
             thread.run(self._stop_members())
             thread.close()
 
-    async def _run_on_loop(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def _run_on_loop[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         if self._thread is None:
             coroutine.close()
             raise ConsulError("the cluster has been stopped" if self.agents else "the cluster has not been started")

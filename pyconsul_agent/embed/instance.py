@@ -11,7 +11,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.agent.watches import WatchResponse
 from pyconsul_agent.aio.timeouts import sleep, timeout
@@ -37,8 +37,6 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import HEALTH_NODE_CHECKS
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
-
-T = TypeVar("T")
 
 LOG_LINES_MAX = 2000
 RETRY_DELAY_S = 0.01
@@ -73,7 +71,7 @@ class InlineBlocking:
     def __init__(self, threads: Blocking) -> None:
         self._threads = threads
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         return function()
 
     def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> Worker:

@@ -7,7 +7,7 @@ import os
 from collections import deque
 from collections.abc import Callable, Coroutine, Mapping
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.config.merge import merge
@@ -20,8 +20,6 @@ from pyconsul_agent.env.embedded.loop_thread import FastForwardLoop
 from pyconsul_agent.env.embedded.loopback import AgentAddress, pick_free_address
 from pyconsul_agent.env.gc_pause import pause_gc
 from pyconsul_agent.errors import ConsulError
-
-T = TypeVar("T")
 
 READY_TIMEOUT_S = 60.0
 """How long to wait for a leader, on the agents' clock.
@@ -159,7 +157,7 @@ class Member:
         await self.quickly(self.running().leave())
         await self.end("has left")
 
-    async def quickly(self, work: Coroutine[Any, Any, T]) -> T:
+    async def quickly[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run `work` with the clock fast-forwarded, unless external agents require real time. Raises TimeoutError."""
         if JOIN_CONFIG_KEYS & self.config.keys():
             async with timeout(READY_TIMEOUT_S):

@@ -19,14 +19,11 @@ import asyncio
 import random
 import ssl
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_agent.env.memory import AgentMemory
 from pyconsul_agent.errors import NetError
 from pyconsul_agent.primitives.record import Record, field
-
-T = TypeVar("T")
-ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
 Address = tuple[str, int]
 """A numeric (IP address, port) pair."""
@@ -82,7 +79,7 @@ class Net(Protocol):
     ) -> Listener:
         """Accept TCP connections. Raises NetError if the port cannot be bound."""
 
-    async def connect(
+    async def connect[ProtocolT: asyncio.BaseProtocol](
         self,
         factory: Callable[[], ProtocolT],
         host: str,
@@ -142,7 +139,7 @@ class Net(Protocol):
         `owner` is a (user, group) pair, where -1 means the process's own ID. Raises NetError.
         """
 
-    async def connect_unix(
+    async def connect_unix[ProtocolT: asyncio.BaseProtocol](
         self, factory: Callable[[], ProtocolT], path: str
     ) -> tuple[asyncio.Transport, ProtocolT]: ...
 
@@ -266,7 +263,7 @@ class Interfaces(Protocol):
 class Worker(Protocol):
     """A single thread that runs jobs in submission order."""
 
-    def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]:
         """Run `function` on the thread and propagate its exceptions. The simulator runs it on the loop after a random
         delay.
 
@@ -281,7 +278,7 @@ class Worker(Protocol):
 class Blocking(Protocol):
     """Runs work that would block the loop (fsync, SQLite, lookups). Direct calls share one thread."""
 
-    def __call__(self, function: Callable[[], T]) -> Awaitable[T]:
+    def __call__[T](self, function: Callable[[], T]) -> Awaitable[T]:
         """Run `function` on the shared thread, like `Worker.__call__`. Not for work that can take seconds."""
 
     def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> Worker:

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Address, Datagrams, Listener, Net
 from pyconsul_agent.errors import NetError
 
 ANY_IPV4 = "0.0.0.0"  # noqa: S104 - compared, not bound
-
-SocketT = TypeVar("SocketT")
 
 
 class NetWithExtraBinds:
@@ -67,7 +65,7 @@ class NetWithExtraBinds:
             raise
         return group
 
-    async def _bind_extras(
+    async def _bind_extras[SocketT](
         self, bind: Callable[[str], Awaitable[SocketT]], host: str, port: int, sockets: list[SocketT]
     ) -> None:
         """Add a socket for each extra address to `sockets`. An address that cannot be bound is only logged."""

@@ -11,9 +11,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from queue import SimpleQueue
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
@@ -31,7 +29,7 @@ class RealWorker:
         self._slots = asyncio.Semaphore(queue_max)
         self._closed = False
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         async with self._slots:
             if self._closed:
                 raise RuntimeError("the worker is closed")

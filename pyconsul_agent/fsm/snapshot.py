@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.errors import DecodeError, StateTooLarge
 from pyconsul_agent.fsm.chunking import ChunkAssembler
@@ -53,9 +53,6 @@ from pyconsul_agent.structs.virtual_ip import FreeVirtualIP, PeeredServiceName, 
 from pyconsul_agent.wire.msgpack import build, encode, pack
 from pyconsul_agent.wire.snapshot_records import iter_records
 from pyconsul_agent.wire.unknown_fields import build_noting_unknown
-
-T = TypeVar("T")
-RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
 LOCAL_PEER_PREFIX = "peer.~:"
 """The prefix of catalog index names since Consul 1.13, which also reads snapshots without it."""
@@ -251,7 +248,7 @@ class _Loader:
             row = OpaqueRecord(kind, pack(value), f"unreadable records of {type_name(kind)}")
         self.tables.opaque.put(key, row)
 
-    def _build(self, row_type: type[T], value: Any) -> T:
+    def _build[T](self, row_type: type[T], value: Any) -> T:
         row, lost_fields = build_noting_unknown(row_type, value, lost_only=True)
         self._lost_fields.update(lost_fields)
         return row
@@ -356,7 +353,7 @@ class _Loader:
                 peer_key(peer, name, check.check_id), self._with_index(replace(check, peer_name=peer))
             )
 
-    def _with_index(self, row: RowT) -> RowT:
+    def _with_index[RowT: (Node, NodeService, HealthCheck)](self, row: RowT) -> RowT:
         """Return the row, with the snapshot's index filled in if an old version stored it without indexes."""
         if row.create_index and row.modify_index:
             return row

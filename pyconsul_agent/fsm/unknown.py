@@ -6,22 +6,18 @@ docs/reference/mixed-clusters.md#unknown-data.
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.wire.unknown_fields import decode_noting_unknown
 
-T = TypeVar("T")
-
 
 class NotApplied(RPCError):
     """Raised when a command is skipped entirely. The message describes what was skipped."""
 
 
-def decode_noting_losses(txn: Txn, request_type: type[T], body: bytes) -> T:
+def decode_noting_losses[T](txn: Txn, request_type: type[T], body: bytes) -> T:
     """Decode a command, and note the fields that are lost. Raises DecodeError and NotApplied."""
     request, lost_fields = decode_noting_unknown(request_type, body, lost_only=True)
     for name in lost_fields:

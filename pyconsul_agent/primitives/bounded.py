@@ -5,13 +5,9 @@ entry.
 from __future__ import annotations
 
 from collections import OrderedDict
-from typing import TypeVar
-
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
 
-class BoundedCache(OrderedDict[KeyT, ValueT]):
+class BoundedCache[KeyT, ValueT](OrderedDict[KeyT, ValueT]):
     """A dict that `put` limits to `entries_max` entries. `get` and `in` are inherited, so they add no overhead."""
 
     def __init__(self, entries_max: int) -> None:

@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import re
-from typing import Any, AnyStr, cast
+from typing import Any, cast
 
 
-def pattern(source: AnyStr, flags: int = 0) -> re.Pattern[AnyStr]:
+def pattern[TextT: (str, bytes)](source: TextT, flags: int = 0) -> re.Pattern[TextT]:
     """Return a lazily compiled pattern for use as a module constant.
 
     Call its methods directly, because the functions in `re` do not accept it.
     """
-    return cast("re.Pattern[AnyStr]", _LazyPattern(source, flags))
+    return cast("re.Pattern[TextT]", _LazyPattern(source, flags))
 
 
 class _LazyPattern:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import Node, NodeService, ServiceAddress, ServiceNode
@@ -18,7 +18,6 @@ from pyconsul_agent.structs.requests import (
     QueryMeta,
 )
 
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 ANY_FAMILY = 0
 
 
@@ -45,7 +44,7 @@ def service_endpoint(
     return host_address(address, texts, family, wan=wan), port
 
 
-def with_wan_addresses(reply: ReplyT) -> ReplyT:
+def with_wan_addresses[ReplyT: QueryMeta](reply: ReplyT) -> ReplyT:
     """Return the reply with its nodes and instances at their WAN addresses. A reply without any is unchanged."""
     changes: dict[str, Any]
     match reply:

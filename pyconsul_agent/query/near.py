@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping, Sequence
-from typing import TypeVar
 
 from pyconsul_agent.structs.coordinate import DatacenterMap, VivaldiCoordinate
 
-RowT = TypeVar("RowT")
 CoordinateSet = Mapping[str, VivaldiCoordinate]
 """A node's coordinates by network segment."""
 
@@ -30,7 +28,7 @@ def distance_between_sets_s(origin: CoordinateSet, other: CoordinateSet) -> floa
     return distance_s(origin[shared_segments[0]], other[shared_segments[0]]) if shared_segments else math.inf
 
 
-def sort_near(
+def sort_near[RowT](
     rows: Sequence[RowT],
     source: CoordinateSet,
     node_of: Callable[[RowT], str],

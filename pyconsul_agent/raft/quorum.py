@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from pyconsul_agent.structs.raft import Configuration, Server, Suffrage
-
-N = TypeVar("N", int, float)
 
 
 def servers_of(configuration: Configuration) -> tuple[Server, ...]:
@@ -35,7 +32,7 @@ def quorum_size(count: int) -> int:
     return count // 2 + 1
 
 
-def quorum_value(values: Iterable[N]) -> N:
+def quorum_value[N: (int, float)](values: Iterable[N]) -> N:
     """Return the highest value that a majority has reached. `values` must not be empty."""
     sorted_values = sorted(values, reverse=True)
     return sorted_values[quorum_size(len(sorted_values)) - 1]

@@ -6,7 +6,7 @@ A client agent or a starting server queries its own datacenter. A server in a se
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_agent.acl.policies import AuthorizerCache, PolicyText, effective_policies
 from pyconsul_agent.acl.resolved import ResolvedToken, TokenLinks
@@ -25,15 +25,11 @@ from pyconsul_agent.structs.acl_requests import (
 )
 from pyconsul_agent.structs.methods import Method
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-RowT = TypeVar("RowT", ACLPolicy, ACLRole)
-
 
 class Call(Protocol):
     """A callable that makes an RPC to a server."""
 
-    async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
+    async def __call__[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
 
 
 class ReplicatedACLs(Protocol):
@@ -144,7 +140,7 @@ class TokenSource:
         ids_to_fetch = [row_id for row_id in policy_ids if not (replicated_acls and replicated_acls.policy(row_id))]
         return TokenLinks(roles, await self._rows(self._policies, ids_to_fetch, fetch_policies))
 
-    async def _rows(
+    async def _rows[RowT: (ACLPolicy, ACLRole)](
         self,
         row_cache: RowCache[RowT],
         ids: Iterable[str],

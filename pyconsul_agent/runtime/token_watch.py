@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from pyconsul_agent.acl.resolved import PermissionCheck, PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.aio.log import Log
@@ -16,8 +15,6 @@ from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import ConsulError
 
 RECHECK_INTERVAL_S = 1.0
-
-T = TypeVar("T")
 
 
 class TokenWatch:
@@ -37,7 +34,7 @@ class TokenWatch:
             self._timer.cancel()
         await self._tasks.close()
 
-    async def run_while_authorized(self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]) -> T:
+    async def run_while_authorized[T](self, secret: str, is_authorized: PermissionCheck, awaitable: Awaitable[T]) -> T:
         """Await the call, but cancel it and raise PermissionRevoked if the token stops satisfying `is_authorized`."""
         loop = asyncio.get_running_loop()
         self._timer = self._timer or loop.call_later(RECHECK_INTERVAL_S, self._recheck_all)

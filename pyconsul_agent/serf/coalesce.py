@@ -8,12 +8,10 @@ user events that allow coalescing, the newest per name is delivered. Pure: the c
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from pyconsul_agent.primitives.record import MutableRecord, field
 from pyconsul_agent.structs.member import MemberEvent, MemberEventKind, UserEvent
 
-EffectT = TypeVar("EffectT")
 EVENT_NAMES_MAX = 8192
 """The maximum number of user event names held at once. Events with further names are delivered immediately."""
 
@@ -92,7 +90,7 @@ class Coalescer(MutableRecord):
         """Whether coalescing is enabled for any kind of event."""
         return self._member_window.is_on or self._user_window.is_on
 
-    def apply(self, effects: Sequence[EffectT], now: float) -> list[EffectT | MemberEvent | UserEvent]:
+    def apply[EffectT](self, effects: Sequence[EffectT], now: float) -> list[EffectT | MemberEvent | UserEvent]:
         """Return the effects without the events that are now held, plus the held events that are due."""
         output: list[EffectT | MemberEvent | UserEvent] = []
         for effect in effects:

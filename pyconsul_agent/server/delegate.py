@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.errors import NoLeader, NoPathToDatacenter, RPCError, UnknownMember
@@ -33,9 +33,6 @@ from pyconsul_agent.structs.methods import HISTORY_CHANGES, Method, Where
 from pyconsul_agent.structs.requests import SnapshotRequest
 from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-
 
 class FailFastCalls:
     """Makes reads that fail instead of waiting for a leader. DNS uses this, because its clients time out quickly."""
@@ -44,7 +41,7 @@ class FailFastCalls:
         self._dispatcher = dispatcher
         self._service = service
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Make an RPC call, failing immediately if it would have to wait for a leader."""
         if method.where is not Where.LOCAL and self._dispatcher.would_wait_for_leader(request):
             raise NoLeader
@@ -86,7 +83,9 @@ class ServerDelegate(LanMember):
         self._gauges = gauges
         self._leader_watch = leader_watch
 
-    def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
+    def call[RequestT, ReplyT](
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> Coroutine[Any, Any, ReplyT]:
         """Serve or forward a call from this server's own agent."""
         is_served_locally = self._raft.is_leader or not method.is_read or getattr(request, "allow_stale", False)
         if is_served_locally and method.name != HISTORY_CHANGES.name:  # thousands of clients may follow the journal
@@ -169,7 +168,9 @@ class ServerDelegate(LanMember):
         ]
         return [ServerAddress(info.name, info.address, info.port, info.datacenter) for info in other_servers]
 
-    async def call_server(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call_server[RequestT, ReplyT](
+        self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Call one server once. Raises ConsulError."""
         return await self._pool.probe(server, method, request)
 

@@ -7,7 +7,6 @@ tables are declared in `metadata_tables.py`. This is the only module that propos
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives.record import Record
@@ -21,10 +20,8 @@ from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.system import SystemMetadataEntry, SystemMetadataRequest
 
-ValueT = TypeVar("ValueT")
 
-
-class Codec(Record, Generic[ValueT]):
+class Codec[ValueT](Record):
     """Converts between a table's values and the stored text. `name` describes the encoding in the manual.
 
     `decode` ignores unknown fields, which a later release may add. It raises ValueError or DecodeError.
@@ -35,7 +32,7 @@ class Codec(Record, Generic[ValueT]):
     decode: Callable[[str], ValueT]
 
 
-class MetadataTable(Generic[ValueT]):
+class MetadataTable[ValueT]:
     """The rows of system metadata whose keys are `prefix` followed by a row ID.
 
     A table with a single row uses the empty ID, and has no `id_name`. `content`, `bound` and `on_restore` are the
@@ -128,7 +125,7 @@ class MetadataTable(Generic[ValueT]):
                     await self.delete(proposer, row_id)
 
 
-class CachedReader(Generic[ValueT]):
+class CachedReader[ValueT]:
     """Reads a table repeatedly, and decodes only the rows that have changed since the previous read.
 
     Decoding every row after each write would take quadratic time when many rows change, as in a large outage.

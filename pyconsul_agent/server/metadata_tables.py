@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import base64
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.server.history import setting
 from pyconsul_agent.server.metadata import Codec, MetadataOperation, MetadataTable
@@ -31,7 +31,6 @@ if TYPE_CHECKING:  # the codecs import these modules at their first use, because
     from pyconsul_agent.structs.backups import BackupKey
     from pyconsul_agent.structs.enrollment import Departures, Machine, StoredJoinToken, Trust
 
-StructT = TypeVar("StructT", bound=GoStruct)
 
 INCIDENTS_MAX = 1000
 JOIN_TOKENS_MAX = 1024
@@ -47,7 +46,7 @@ RESTORE_WRITES_BACK_TEXT = (
 )
 
 
-def go_json_codec(struct_type: type[StructT]) -> Codec[StructT]:
+def go_json_codec[StructT: GoStruct](struct_type: type[StructT]) -> Codec[StructT]:
     """Return the codec for new tables: a struct as one JSON object."""
     return Codec("JSON", _encode_json, lambda text: _decode_json(struct_type, text))
 
@@ -56,7 +55,7 @@ def _encode_json(value: GoStruct) -> str:
     return gojson.encode(value).decode()
 
 
-def _decode_json(struct_type: type[StructT], text: str) -> StructT:
+def _decode_json[StructT: GoStruct](struct_type: type[StructT], text: str) -> StructT:
     fields = gojson_reader.parse(text.encode())
     if not isinstance(fields, dict):
         raise ValueError("the row is not a JSON object")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.access import SNAPSHOT_ACCESS
 from pyconsul_agent.acl.own_tokens import OwnTokens
@@ -64,14 +64,10 @@ from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.telemetry.instruments import Instruments
 from pyconsul_agent.tls.contexts import AgentTLS
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-MonitoringT = TypeVar("MonitoringT", bound=ServerMonitoring)
-
 NEW_FOUNDER_PERIOD_S = 60.0
 
 
-class ServerNode(ServerDelegate, Generic[MonitoringT]):
+class ServerNode[MonitoringT: ServerMonitoring](ServerDelegate):
     """Implements `agent.delegate.Delegate` for server mode."""
 
     def __init__(
@@ -153,7 +149,9 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
 
     # --- parts ------------------------------------------------------------------------------------------------
 
-    def _call_as_server(self, method: Method[RequestT, ReplyT], request: RequestT) -> Coroutine[Any, Any, ReplyT]:
+    def _call_as_server[RequestT, ReplyT](
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> Coroutine[Any, Any, ReplyT]:
         """Make one of this server's own calls, which the rate limits do not count."""
         return self._dispatcher.call(method, request)
 
@@ -355,7 +353,7 @@ class ServerNode(ServerDelegate, Generic[MonitoringT]):
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         await self._streaming.transfer_leader(request)
 
-    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call_peering[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         return await self._streaming.call_peering(method, request)
 
     async def read_health_gauges(self) -> Sequence[Gauge]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.primitives.record import Record
@@ -15,9 +15,7 @@ from pyconsul_agent.structs.observations import Lifetime
 from pyconsul_agent.structs.raft import Configuration
 from pyconsul_agent.tls.contexts import AgentTLS
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-Read = Coroutine[Any, Any, ReplyT]
+type Read[ReplyT] = Coroutine[Any, Any, ReplyT]
 """The return type of a method that passes on a coroutine without awaiting it, which saves a frame per blocked read."""
 
 
@@ -139,7 +137,7 @@ class MemberView(Protocol):
 class RemoteCaller(Protocol):
     """Makes this server's own RPCs, which are routed according to the request and its method."""
 
-    async def __call__(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def __call__[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Make the call, and return its reply. Raises RPCError."""
 
 

@@ -6,7 +6,7 @@ import asyncio
 import random
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Env, InterfaceAddress, KillCallback, ProcessResult, Worker
@@ -16,8 +16,6 @@ from pyconsul_agent.sim.host import LOOPBACK, SimHost, is_loopback
 from pyconsul_agent.sim.loop import SimLoop, deliver_outcome
 from pyconsul_agent.sim.net import SimNetwork
 from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, is_dead
-
-T = TypeVar("T")
 
 WALL_START_NS = 1_767_225_600 * 10**9
 """The initial wall-clock time on every host: 2026-01-01 UTC."""
@@ -64,7 +62,7 @@ class SimWorker:
         self._idle.set()
         self._closed = False
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         if self._closed:
             raise RuntimeError("the worker is closed")
         await self._queue_slots.acquire()
@@ -92,7 +90,7 @@ class SimWorker:
             self._start_next_job()
         return await future
 
-    def _wait_for_syncs(
+    def _wait_for_syncs[T](
         self, disk: SimDisk, count: int, started_at: float, future: asyncio.Future[T], result: T
     ) -> None:
         """Finish a job after the delay of its syncs. It polls, because the disk may recover in the meantime."""
@@ -105,7 +103,7 @@ class SimWorker:
     def _start_next_job(self) -> None:
         self._loop.call_later(self._loop.job_delay(), self._jobs[0])
 
-    def _finish_job(self, future: asyncio.Future[T], result: T | None, error: Exception | None) -> None:
+    def _finish_job[T](self, future: asyncio.Future[T], result: T | None, error: Exception | None) -> None:
         self._jobs.popleft()
         self._queue_slots.release()
         deliver_outcome(future, result, error)
@@ -126,7 +124,7 @@ class SyncingWorker:
         self._worker = worker
         self._disk = disk
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         def synced() -> T:
             self._disk.syncs += 1
             return function()
@@ -146,7 +144,7 @@ class SimBlocking:
         self._workers: list[SimWorker] = []
         self._shared_worker = self.worker("blocking")
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         return await self._shared_worker(function)
 
     def worker(self, name: str, *, queue_max: int = 64, may_abandon: bool = False) -> SimWorker:

@@ -7,7 +7,6 @@ import errno
 import ssl
 from asyncio import sslproto
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address, Datagrams, Listener
@@ -20,8 +19,6 @@ from pyconsul_agent.sim.listener import ProtocolFactory, SimListener
 from pyconsul_agent.sim.owner import CURRENT_OWNER, is_dead
 from pyconsul_agent.sim.protocols import Network
 from pyconsul_agent.sim.stream import SimTransport
-
-ProtocolT = TypeVar("ProtocolT", bound=asyncio.BaseProtocol)
 
 UNIX_PORT = -1
 """The placeholder port number in a Unix socket's address."""
@@ -43,7 +40,7 @@ class SimNet:
         self._host.listeners[local] = listener
         return listener
 
-    async def connect(
+    async def connect[ProtocolT: asyncio.BaseProtocol](
         self,
         factory: Callable[[], ProtocolT],
         host: str,
@@ -128,7 +125,9 @@ class SimNet:
         self._host.unix[path] = listener
         return listener
 
-    async def connect_unix(self, factory: Callable[[], ProtocolT], path: str) -> tuple[asyncio.Transport, ProtocolT]:
+    async def connect_unix[ProtocolT: asyncio.BaseProtocol](
+        self, factory: Callable[[], ProtocolT], path: str
+    ) -> tuple[asyncio.Transport, ProtocolT]:
         check_process_alive()
         listener = self._host.unix.get(path)
         if listener is None:
@@ -154,13 +153,13 @@ def check_process_alive() -> None:
         raise NetError("the simulated process is no longer running")
 
 
-def attach_protocol(client: SimTransport, protocol: ProtocolT) -> ProtocolT:
+def attach_protocol[ProtocolT: asyncio.BaseProtocol](client: SimTransport, protocol: ProtocolT) -> ProtocolT:
     """Attach the protocol to a freshly dialled connection."""
     client.attach(protocol)
     return protocol
 
 
-async def start_tls(
+async def start_tls[ProtocolT: asyncio.BaseProtocol](
     network: Network, client: SimTransport, protocol: ProtocolT, context: ssl.SSLContext, server_name: str
 ) -> tuple[asyncio.Transport, ProtocolT]:
     """Run real TLS over a simulated stream. OpenSSL's randomness is not seeded, so digests differ between runs."""

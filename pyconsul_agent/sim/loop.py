@@ -21,12 +21,10 @@ import inspect
 import random
 import struct
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.inline import Job
 from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState, is_dead
-
-T = TypeVar("T")
 
 START_S = 1000.0
 """The initial virtual time. It is nonzero in order to expose mistakes such as `if last_contact:`."""
@@ -52,7 +50,7 @@ class LimitExceeded(SimError):
     """The step or virtual time limit was exceeded, which suggests a livelock or a scenario that never finishes."""
 
 
-class SimFuture(asyncio.Future[T]):
+class SimFuture[T](asyncio.Future[T]):
     """A future with a deterministic hash, so that set order does not depend on memory addresses."""
 
     def __init__(self, *, loop: SimLoop) -> None:
@@ -66,7 +64,7 @@ class SimFuture(asyncio.Future[T]):
         return self is other
 
 
-class SimTask(asyncio.Task[T]):
+class SimTask[T](asyncio.Task[T]):
     """A task with a deterministic hash. This matters because `TaskGroup` cancels its tasks in set order."""
 
     def __init__(
@@ -249,7 +247,7 @@ class SimLoop(asyncio.BaseEventLoop):
 
     # --- tasks --------------------------------------------------------------------------------------------------------
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self, coro: Coroutine[Any, Any, T], *, name: str | None = None, context: contextvars.Context | None = None
     ) -> asyncio.Task[T]:
         self._check_closed()  # type: ignore[attr-defined]
@@ -292,7 +290,7 @@ class SimLoop(asyncio.BaseEventLoop):
         """Return a random delay, in seconds, for passing work to or from a simulated thread."""
         return self._random.uniform(*JOB_DELAY_RANGE_S)
 
-    def run_in_executor(self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
+    def run_in_executor[T](self, executor: Any, func: Callable[..., T], *args: Any) -> asyncio.Future[T]:  # type: ignore[override]
         """Run `func` on the loop after a random delay, and deliver its result after another delay."""
         future: asyncio.Future[T] = self.create_future()
 
@@ -331,7 +329,7 @@ class SimLoop(asyncio.BaseEventLoop):
         raise SimError("simulated code must open sockets through env.net")
 
 
-def deliver_outcome(future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
+def deliver_outcome[T](future: asyncio.Future[T], result: T | None, error: BaseException | None) -> None:
     """Hand a job's outcome to its caller, unless the caller stopped waiting."""
     if future.done():
         return

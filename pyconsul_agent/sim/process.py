@@ -5,15 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.sim.env import WorldView, make_env
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.loop import discard_task
 from pyconsul_agent.sim.owner import CURRENT_OWNER, Owner, ProcessState
-
-T = TypeVar("T")
 
 MainFunction = Callable[[Env], Coroutine[Any, Any, object]]
 
@@ -148,7 +146,7 @@ class SimProcess:
         if self._error is not None:
             raise self._error
 
-    async def call(self, function: Callable[[], Awaitable[T]]) -> T:
+    async def call[T](self, function: Callable[[], Awaitable[T]]) -> T:
         """Run `function()` inside the process and return its result. Raises ProcessKilled if the process dies."""
         if not self.running:
             raise ProcessKilled(self.name)

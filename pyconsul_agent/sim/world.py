@@ -17,14 +17,12 @@ import random
 import traceback
 from collections.abc import Coroutine
 from types import TracebackType
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from pyconsul_agent.sim.host import SimHost
 from pyconsul_agent.sim.loop import STEPS_MAX, TIME_MAX_S, SimError, SimLoop, discard_task
 from pyconsul_agent.sim.net import LinkOptions, SimNetwork
 from pyconsul_agent.sim.process import MainFunction, SimProcess
-
-T = TypeVar("T")
 
 
 class UnhandledErrors(SimError):
@@ -110,7 +108,7 @@ class World:
 
     # --- running ------------------------------------------------------------------------------------------------------
 
-    def run(self, scenario: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, scenario: Coroutine[Any, Any, T]) -> T:
         """Run until `scenario` finishes. Raises its exception or UnhandledErrors. Call it again to continue."""
         was_gc_enabled = gc.isenabled()
         gc.disable()

@@ -7,7 +7,6 @@ index of its table or of a linked row, whichever is higher.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import replace
@@ -26,9 +25,6 @@ from pyconsul_agent.structs.acl import (
     ACLTokenPolicyLink,
     ACLTokenRoleLink,
 )
-
-RowT = TypeVar("RowT", ACLPolicy, ACLRole)
-LinkT = TypeVar("LinkT", ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink)
 
 
 def token_by_secret(store: Store, watch: WatchSet, secret_id: str) -> tuple[int, ACLToken | None]:
@@ -112,7 +108,7 @@ def bootstrap_index(store: Store) -> int:
     return store.index(BOOTSTRAP_INDEX)
 
 
-def _rows(table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
+def _rows[RowT: (ACLPolicy, ACLRole)](table: Table[RowT], ids: Iterable[str] | None) -> list[RowT]:
     if ids is None:
         return sorted(table.rows.values(), key=lambda row: fold(row.name))
     return [row for link_id in dict.fromkeys(ids) if (row := table.get(row_id(link_id))) is not None]
@@ -128,7 +124,9 @@ def _parse_uuid(text: str, kind: str) -> bytes:
 # --- links ------------------------------------------------------------------------------------------------------
 
 
-def linked_index(store: Store, watch: WatchSet, table: Table[RowT], ids: Iterable[str]) -> int:
+def linked_index[RowT: (ACLPolicy, ACLRole)](
+    store: Store, watch: WatchSet, table: Table[RowT], ids: Iterable[str]
+) -> int:
     """Return the highest index of these policies or roles, using the table's index for a missing one."""
     index = 0
     for key in map(row_id, set(ids)):
@@ -182,7 +180,7 @@ def role_with_names(store: Store, role: ACLRole) -> ACLRole:
     return role if policies is role.policies else replace(role, policies=policies)
 
 
-def _refresh_links(
+def _refresh_links[LinkT: (ACLTokenPolicyLink, ACLTokenRoleLink, ACLRolePolicyLink)](
     table: Table[ACLPolicy] | Table[ACLRole], links: tuple[LinkT, ...] | None
 ) -> tuple[LinkT, ...] | None:
     """Return the links with current names and without deleted targets, or the same object if nothing changed."""

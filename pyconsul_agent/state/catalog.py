@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, entry_key, has_destination, service_protocol
@@ -36,9 +35,6 @@ INDEX_TABLE = "index"
 
 ZERO_WEIGHTS = Weights()
 
-T = TypeVar("T")
-RowT = TypeVar("RowT", ServiceRow, HealthCheck)
-
 
 def matches_meta(node: Node | None, filters: Mapping[str, str] | None) -> bool:
     """Return whether a node matches all metadata filters."""
@@ -54,7 +50,9 @@ def list_nodes(store: Store, watch: WatchSet, filters: Mapping[str, str] | None 
     return store.index(NODES), [node for node in store.tables.nodes.scan() if matches_meta(node, filters)]
 
 
-def filter_by_node_meta(store: Store, rows: list[RowT], filters: Mapping[str, str] | None) -> Steps[list[RowT]]:
+def filter_by_node_meta[RowT: (ServiceRow, HealthCheck)](
+    store: Store, rows: list[RowT], filters: Mapping[str, str] | None
+) -> Steps[list[RowT]]:
     """Return the rows whose nodes match the metadata filters."""
     if not filters:
         return rows
@@ -76,7 +74,7 @@ def list_services(
     return index, (yield from tags_by_name(rows, lambda row: (row.service.service, row.service.tags)))
 
 
-def tags_by_name(
+def tags_by_name[T](
     rows: Sequence[T], name_and_tags: Callable[[T], tuple[str, Iterable[str] | None]]
 ) -> Steps[dict[str, tuple[str, ...]]]:
     """Collect the tags of all instances of each service. Names and tags are sorted."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import replace
@@ -67,7 +67,6 @@ VALIDATION_TRUST_DOMAIN = "b6fc9da3-03d4-4b5a-9134-c045e9b20152.consul"
 
 Overrides = Mapping[bytes, ConfigEntry | None]
 """A proposed change: entries by key, with None for a deletion."""
-EntryT = TypeVar("EntryT", bound=ConfigEntry)
 
 
 def entry_key(kind: str, name: str) -> bytes:
@@ -129,7 +128,7 @@ def to_log_form(entry: ConfigEntry) -> ConfigEntry:
     return entry
 
 
-def to_stored_form(entry: EntryT) -> EntryT:
+def to_stored_form[EntryT: ConfigEntry](entry: EntryT) -> EntryT:
     """Return the entry without the fields that exist only in the log."""
     if isinstance(entry, ProxyConfigEntry) and entry.logged_protocol is not None:
         return replace(entry, logged_protocol=None)
@@ -146,7 +145,7 @@ def _entry_to_validate(entry: ConfigEntry) -> ConfigEntry:
     return entry
 
 
-def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
+def with_status_of[EntryT: ConfigEntry](entry: EntryT, other: ConfigEntry | None) -> EntryT:
     """Return the entry with the `Status` of `other`, or an empty one. Kinds without a status are unchanged."""
     if not hasattr(entry, "status"):
         return entry
@@ -154,7 +153,7 @@ def with_status_of(entry: EntryT, other: ConfigEntry | None) -> EntryT:
     return cast(EntryT, replace(cast(Any, entry), status=source.status))
 
 
-def without_local_fields(entry: EntryT) -> EntryT:
+def without_local_fields[EntryT: ConfigEntry](entry: EntryT) -> EntryT:
     """Return the entry without its datacenter-local fields: indexes, hash and status."""
     return with_status_of(replace(to_stored_form(entry), create_index=0, modify_index=0, hash=0), None)
 
@@ -429,7 +428,7 @@ class _ProposedEntryReader:
         self._table = tables.config_entries
         self._overrides = overrides
 
-    def get(self, kind: str, name: str, entry_type: type[EntryT]) -> EntryT | None:
+    def get[EntryT: ConfigEntry](self, kind: str, name: str, entry_type: type[EntryT]) -> EntryT | None:
         row_key = entry_key(kind, name)
         entry = self._overrides[row_key] if row_key in self._overrides else self._table.get(row_key)
         return entry if isinstance(entry, entry_type) else None

@@ -6,8 +6,6 @@ are Consul's, because its servers apply the same commands. `state.peer_catalog` 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state import node_index, registration, virtual_ip
@@ -20,8 +18,6 @@ from pyconsul_agent.structs.catalog import Node, NodeService
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
 from pyconsul_agent.structs.service_rules import meta_problem
-
-RowT = TypeVar("RowT", Node, NodeService, HealthCheck)
 
 
 def checks_of(request: RegisterRequest) -> tuple[HealthCheck, ...]:
@@ -194,7 +190,7 @@ class ImportedNode:
     def _key(self, *parts: str) -> bytes:
         return peer_key(self._peer, self._name, *parts)
 
-    def _with_indexes(self, row: RowT, old_row: RowT | None) -> RowT:
+    def _with_indexes[RowT: (Node, NodeService, HealthCheck)](self, row: RowT, old_row: RowT | None) -> RowT:
         create_index = old_row.create_index if old_row is not None else self._txn.index
         return replace(row, create_index=create_index, modify_index=self._txn.index)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.state.keys import exact_key, peer_index_name, peer_key
 from pyconsul_agent.state.schema import INDEX_TABLE, Tables
@@ -11,13 +11,11 @@ from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX, WatchSet
 from pyconsul_agent.structs.slices import Steps
 
-RowT = TypeVar("RowT")
-
 CATALOG_TABLES = ("nodes", "services", "checks")
 _EMPTY_TABLES = Tables()
 
 
-class _PeerRows(Generic[RowT]):
+class _PeerRows[RowT]:
     """A read-only view of a `Table`, limited to the rows whose keys start with a peer's prefix."""
 
     def __init__(self, table: Table[RowT], prefix: bytes) -> None:

@@ -7,15 +7,13 @@ a record. Commits take no part in this: they only increment `Table.version`.
 
 from __future__ import annotations
 
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.state.keys import exact_key
 from pyconsul_agent.state.schema import Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, ROW_BYTES, Steps, weight_of
-
-RowT = TypeVar("RowT")
 
 RecordedRead = tuple[str, tuple[Any, ...], object]
 """The name of a `Table` method, its arguments, and its result."""
@@ -80,7 +78,7 @@ class ReadLog:
         return True
 
 
-class _RecordingTable(Generic[RowT]):
+class _RecordingTable[RowT]:
     """Stands in for a `Table`. Any use other than the methods below depends on the whole table."""
 
     __slots__ = ("_reads", "_table")

@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.state.table import Table
 
-RowT = TypeVar("RowT")
 
-
-def put_indexed(txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: Any) -> RowT:
+def put_indexed[RowT](txn: Txn, table: Table[RowT], key: bytes, row: RowT, **changes: Any) -> RowT:
     """Store and return `row` with `changes` and the current modify index. A replaced row's create index is kept."""
     existing: Any = table.get(key)
     create_index = txn.index if existing is None else existing.create_index

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from copy import copy
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.lock_deadlines import LOCK_DELAY_MAX_S
 from pyconsul_agent.primitives.record import Record, field
@@ -29,8 +29,6 @@ from pyconsul_agent.state.watch import WATCHED_INDEXES, ChangedKey, Changes, Wat
 from pyconsul_agent.structs.base import Duration, seconds
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT
-
-RowT = TypeVar("RowT")
 
 _BULK_DELETE_DIVISOR = 64
 """A bulk deletion rebuilds its table, which is worthwhile above 1/_BULK_DELETE_DIVISOR of the rows."""
@@ -208,7 +206,7 @@ class Txn:
         else:
             self.abort()
 
-    def put(self, table: Table[RowT], key: bytes, row: RowT) -> None:
+    def put[RowT](self, table: Table[RowT], key: bytes, row: RowT) -> None:
         """Insert or replace a row."""
         self._undo_log.append((table, key, table.put(key, row)))
         self._touched_keys.add((table.name, key))

@@ -9,15 +9,13 @@ from __future__ import annotations
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
-from typing import Generic, TypeAlias, TypeVar
 
 from sortedcontainers import SortedList
 
 from pyconsul_agent.state.row_sizes import row_size
 from pyconsul_agent.structs.slices import Steps, in_slices
 
-RowT = TypeVar("RowT")
-Index: TypeAlias = "dict[bytes, tuple[bytes, ...] | SortedList]"
+type Index = dict[bytes, tuple[bytes, ...] | SortedList]
 
 SEPARATOR = b"\0"
 TUPLE_ROWS_MAX = 16
@@ -44,7 +42,7 @@ def prefix_end(prefix: bytes) -> bytes | None:
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else None
 
 
-class Table(Generic[RowT]):
+class Table[RowT]:
     """A table of rows of one type. `indexes` maps each index name to a function that returns a row's index keys."""
 
     __slots__ = (

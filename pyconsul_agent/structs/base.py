@@ -39,7 +39,7 @@ from collections.abc import Callable, Mapping
 from functools import cache
 from importlib import import_module
 from operator import attrgetter
-from typing import Any, NewType, TypeVar, cast, dataclass_transform
+from typing import Any, NewType, cast, dataclass_transform
 
 import msgspec
 
@@ -54,7 +54,6 @@ Float32 = NewType("Float32", float)
 OPTIONAL_NUMBER_TYPES: tuple[Any, ...] = (int | None, Duration | None)
 """The optional number types. A zero of these types is encoded even where empty fields are omitted."""
 
-ClassT = TypeVar("ClassT")
 
 NANOSECONDS_PER_SECOND = 1_000_000_000
 ZERO_TIME_UNIX_SECONDS = -62_135_596_800
@@ -124,7 +123,7 @@ def write_condition(field_: Field, hint: Any, metadata_key: str) -> str:
     return f"value.{field_.name} is not None" if keeps_empty else f"value.{field_.name}"
 
 
-def convert_struct(source: Any, target_type: type[ClassT], **fields_: Any) -> ClassT:
+def convert_struct[ClassT](source: Any, target_type: type[ClassT], **fields_: Any) -> ClassT:
     """Return a `target_type` struct built from `fields_`, copying the other fields by name from `source`."""
     kind: Any = type(source)
     shared_fields = {name: getattr(source, name) for name in _shared_field_names(kind, cast(type, target_type))}
@@ -143,7 +142,7 @@ def _field_values_getter(kind: type, *excluded_names: str) -> Callable[[Any], An
     return attrgetter(*names) if names else lambda value: ()
 
 
-def equal_ignoring_indexes(record: ClassT, other: ClassT) -> bool:
+def equal_ignoring_indexes[ClassT](record: ClassT, other: ClassT) -> bool:
     """Return whether two rows are equal apart from their Raft indexes. Nil and empty maps are not equal."""
     kind: Any = type(record)
     values = _field_values_getter(kind, "create_index", "modify_index")
@@ -182,7 +181,7 @@ It depends on the general codec, which therefore imports it lazily by name.
 """
 
 
-def custom_encoded(cls: type[ClassT]) -> type[ClassT]:
+def custom_encoded[ClassT](cls: type[ClassT]) -> type[ClassT]:
     """Mark a struct as one of `CUSTOM_ENCODED_STRUCTS`."""
     CUSTOM_ENCODED_STRUCTS.add(cls)
     return cls

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Callable
 from importlib import import_module
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any
 
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import Open
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from pyconsul_agent.structs.config_peering import ExportedServicesConfigEntry, SamenessGroupConfigEntry
     from pyconsul_agent.structs.config_unknown import UnknownConfigEntry
 
-    LaterEntry: TypeAlias = (
+    type LaterEntry = (
         ControlledEntry
         | BoundAPIGatewayConfigEntry
         | Certificate
@@ -69,7 +69,8 @@ PROXY_GLOBAL = "global"
 
 WILDCARD = "*"
 
-ConfigEntry: TypeAlias = (
+# Not a `type` statement: the codecs inspect this union in the annotations of structs.
+ConfigEntry = (
     ServiceConfigEntry
     | ProxyConfigEntry
     | ServiceRouterConfigEntry

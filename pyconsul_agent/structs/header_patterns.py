@@ -7,7 +7,6 @@ widens an allow permission, and compare case-sensitively, which narrows a deny p
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.config_kinds import ConfigEntry
@@ -31,10 +30,8 @@ TEXT_CHARACTERS_MAX = 64
 If Envoy rejected the listener, it would keep using the old rules.
 """
 
-Source = TypeVar("Source", Intention, SourceIntention)
 
-
-def source_for_older_agents(source: Source) -> Source:
+def source_for_older_agents[Source: (Intention, SourceIntention)](source: Source) -> Source:
     """Return an equivalent intention without `Contains` and `IgnoreCase`, or a deny intention if none exists."""
     if not newer_header_field(source.permissions or ()):
         return source

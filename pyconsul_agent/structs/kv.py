@@ -6,12 +6,9 @@ Keys are bytes: Consul compares and orders them bytewise and they may be any byt
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TypeVar
 
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.slices import HoldsValue
-
-Key = TypeVar("Key", str, bytes)
 
 
 class DirEntry(GoStruct, HoldsValue):
@@ -26,7 +23,7 @@ class DirEntry(GoStruct, HoldsValue):
     modify_index: int = wire("ModifyIndex", default=0)
 
 
-def common_prefix(keys: Collection[Key]) -> Key:
+def common_prefix[Key: (str, bytes)](keys: Collection[Key]) -> Key:
     """Return the longest prefix of all the keys, of which there must be at least one.
 
     >>> common_prefix(["app/color", "app/count", "app/co"])

@@ -8,7 +8,7 @@ Consul 1.10.11.
 from __future__ import annotations
 
 import enum
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.primitives.record import Record, set_frozen_fields
 from pyconsul_agent.structs.base import GoStruct
@@ -145,9 +145,6 @@ from pyconsul_agent.structs.topology import IndexedServiceTopology
 from pyconsul_agent.structs.usage import CatalogSummary, OperatorUsageRequest, Usage
 from pyconsul_agent.structs.virtual_ip import ManualIPsRequest, ManualIPsResponse
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-
 
 class Empty(GoStruct):
     """Go's `struct{}`: no fields, an empty map on the wire."""
@@ -175,7 +172,7 @@ _UNSHAREABLE_READS = (*_READS_WITH_EFFECTS, "PreparedQuery.Execute")
 """Methods whose replies cannot be shared, because they have side effects or shuffle their rows."""
 
 
-class Method(Record, Generic[RequestT, ReplyT]):
+class Method[RequestT, ReplyT](Record):
     """An RPC method: its wire name, its request and reply types, and how a server handles it."""
 
     name: str

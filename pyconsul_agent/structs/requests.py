@@ -7,7 +7,6 @@ inherits from it, so that code which only needs the options can take any request
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import Duration, GoStruct, duration, newer_field, seconds, wire
@@ -56,21 +55,18 @@ class QueryOptions(GoStruct):
     allow_not_modified_response: bool = wire("AllowNotModifiedResponse", default=False)
 
 
-QueryT = TypeVar("QueryT", bound=QueryOptions)
-
-
 def wait_s_of(options: QueryOptions) -> float:
     """Return how long a blocking query asks to wait."""
     return seconds(options.max_query_time if options.max_query_time > 0 else WAIT_DEFAULT)
 
 
-def with_wait(options: QueryT, wait_s: float) -> QueryT:
+def with_wait[QueryT: QueryOptions](options: QueryT, wait_s: float) -> QueryT:
     """Return a blocking query that waits this long. If no time is left, it responds immediately."""
     shortest_wait = Duration(1)  # 0 would select the default
     return replace(options, max_query_time=max(duration(wait_s), shortest_wait))
 
 
-def without_wait(options: QueryT) -> QueryT:
+def without_wait[QueryT: QueryOptions](options: QueryT) -> QueryT:
     """Return the same query as one that does not block."""
     return replace(options, min_query_index=0, max_query_time=Duration(0))
 

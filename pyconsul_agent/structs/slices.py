@@ -10,21 +10,18 @@ from __future__ import annotations
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence, Sized
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from pyconsul_agent.primitives.record import fields
 
-T = TypeVar("T")
-RowT = TypeVar("RowT")
-
-Steps: TypeAlias = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 LARGE_ROW_COUNT = 1024
 SLICE_ROWS = 256
 """The rows per slice. The most expensive rows, instances with their checks, take about 60 µs each to decode."""
 
 
-def run_steps(steps: Steps[T]) -> T:
+def run_steps[T](steps: Steps[T]) -> T:
     """Run all steps without pausing and return the result."""
     try:
         while True:
@@ -34,7 +31,7 @@ def run_steps(steps: Steps[T]) -> T:
         return result
 
 
-def in_slices(
+def in_slices[RowT, T](
     rows: Sequence[RowT], process_slice: Callable[[Sequence[RowT]], Iterable[T]], size: int = SLICE_ROWS
 ) -> Steps[list[T]]:
     """Apply `process_slice` to each slice of `rows` and return the concatenated results."""
@@ -47,17 +44,17 @@ def in_slices(
     return results
 
 
-def map_in_slices(rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
+def map_in_slices[RowT, T](rows: Sequence[RowT], convert: Callable[[RowT], T]) -> Steps[list[T]]:
     """Apply `convert` to each row, in slices."""
     return in_slices(rows, lambda part: map(convert, part))
 
 
-def filter_in_slices(rows: Sequence[RowT], predicate: Callable[[RowT], object]) -> Steps[list[RowT]]:
+def filter_in_slices[RowT](rows: Sequence[RowT], predicate: Callable[[RowT], object]) -> Steps[list[RowT]]:
     """Return the rows that pass a cheap test, in slices."""
     return in_slices(rows, lambda part: filter(predicate, part), LARGE_ROW_COUNT)
 
 
-def each_in_slices(
+def each_in_slices[RowT, T](
     items: Iterable[RowT], work: Callable[[RowT], T], rows_of: Callable[[RowT], int] = lambda item: 1
 ) -> Steps[list[T]]:
     """Apply `work` to items that are produced lazily, or that stand for several rows, and return the results.
@@ -81,7 +78,7 @@ def pause_if_large(rows: Sized) -> Steps[None]:
         yield
 
 
-def list_in_slices(items: Iterable[T]) -> Steps[list[T]]:
+def list_in_slices[T](items: Iterable[T]) -> Steps[list[T]]:
     """Collect the items of a generator, in slices."""
     return each_in_slices(items, lambda item: item)
 
@@ -148,7 +145,7 @@ def _container_fields(kind: Any) -> tuple[str, ...]:
     return tuple(field.name for field in fields(kind) if field.type not in _SCALAR_TYPE_NAMES)
 
 
-def batches(rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
+def batches[RowT](rows: Sequence[RowT]) -> Iterator[Sequence[RowT]]:
     """Yield `rows` in batches of at most `SLICE_ROWS`, as counted by `count_rows`. A larger row forms its own batch."""
     if rows and not isinstance(rows[0], HoldsRows | HoldsValue):
         yield from (rows[start : start + SLICE_ROWS] for start in range(0, len(rows), SLICE_ROWS))

@@ -10,7 +10,6 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TypeVar
 
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
@@ -22,7 +21,6 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 from pyconsul_agent.primitives.record import Record
 
 Key = ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey
-ExtensionT = TypeVar("ExtensionT", bound=x509.ExtensionType)
 
 CURVES = {curve.key_size: curve for curve in (ec.SECP224R1(), ec.SECP256R1(), ec.SECP384R1(), ec.SECP521R1())}
 PARSE_ERRORS = (
@@ -168,7 +166,7 @@ def common_name(text: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, text)])
 
 
-def find_extension(
+def find_extension[ExtensionT: x509.ExtensionType](
     certificate: x509.Certificate | x509.CertificateSigningRequest, kind: type[ExtensionT]
 ) -> ExtensionT | None:
     """Return the extension of this type, or None."""

@@ -16,7 +16,7 @@ import enum
 import ipaddress
 from collections.abc import Callable
 from functools import cache, lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgpack
 
@@ -171,7 +171,6 @@ class PushPull(Record):
 PacketMessage = Ping | IndirectPing | Ack | Nack | Suspect | Alive | Dead | UserMessage | ErrorReply
 StreamMessage = PushPull | Ping | Ack | UserMessage | ErrorReply
 
-M = TypeVar("M")
 
 TYPE_BY_CLASS: dict[type[Any], MessageType] = {
     Ping: MessageType.PING,
@@ -238,7 +237,7 @@ def bounded_unpacker(bytes_max: int) -> Any:
     )
 
 
-def convert_checked(form: type[M], value: Any) -> M:
+def convert_checked[M](form: type[M], value: Any) -> M:
     """Convert `value` to `form` and check that its integers fit their widths. Raises DecodeError.
 
     Like memberlist, also accept a struct as a list of its fields in Go's order, and bytes as a list of integers.

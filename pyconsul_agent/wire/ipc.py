@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Mapping
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgpack
 
@@ -32,8 +32,6 @@ from pyconsul_agent.structs.base import wire
 from pyconsul_agent.structs.member import RESTART_TAG, Member
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, to_plain, unpack
 from pyconsul_agent.wire.msgpack_scanner import ValueScanner
-
-T = TypeVar("T")
 
 VERSION = 1
 MESSAGE_BYTES_MAX = 1024 * 1024
@@ -200,7 +198,7 @@ def encode(*objects: object) -> bytes:
     )
 
 
-def decode_body(body_type: type[T], value: object) -> T:
+def decode_body[T](body_type: type[T], value: object) -> T:
     """Convert a value from `MessageSplitter` to a body of type `body_type`. Raises DecodeError."""
     body = build(body_type, _as_map(body_type, value))
     _check_ranges(body)

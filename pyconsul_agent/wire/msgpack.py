@@ -16,7 +16,7 @@ import typing
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, partial
 from importlib import import_module
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgpack
 
@@ -39,7 +39,6 @@ from pyconsul_agent.wire.go.gotypes import fit_integer
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 from pyconsul_agent.wire.typed_encoding import TypedEncoder, has_template
 
-T = TypeVar("T")
 Convert = Callable[[Any], Any]
 
 TEXT_ERROR_HANDLER = "surrogateescape"
@@ -97,7 +96,7 @@ def _pack_with_float32(value: object) -> bytes:
     raise TypeError(f"cannot be sent as msgpack: {type(value).__name__}")
 
 
-def decode(target_type: type[T], data: bytes) -> T:
+def decode[T](target_type: type[T], data: bytes) -> T:
     """Decode `data` as `target_type` (a struct, `list[...]`, `str`, `bool`, ...). Raises DecodeError."""
     type_as_any: Any = target_type
     if (decoder := typed_decoder(type_as_any)) is not None:
@@ -120,7 +119,7 @@ def unpack(data: bytes) -> Any:
         raise DecodeError(f"malformed msgpack: {type(error).__name__}: {error}"[:200]) from error
 
 
-def build(target_type: type[T], value: object) -> T:
+def build[T](target_type: type[T], value: object) -> T:
     """Turn an unpacked plain value into `target_type`. Raises DecodeError."""
     type_as_any: Any = target_type
     result: T = _builder(type_as_any)(value)
@@ -131,7 +130,7 @@ class MayLoseFields(Exception):
     """Raised when a value has a field that its struct lacks, or uses an encoding that could hide such a field."""
 
 
-def build_strictly(target_type: type[T], value: object) -> T:
+def build_strictly[T](target_type: type[T], value: object) -> T:
     """Convert an unpacked value like `build`, but raise MayLoseFields if any field might be dropped."""
     type_as_any: Any = target_type
     result: T = _builder(type_as_any, True)(value)

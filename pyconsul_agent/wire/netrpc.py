@@ -15,7 +15,6 @@ import enum
 import re
 from functools import lru_cache
 from io import BytesIO
-from typing import Generic, TypeVar
 
 import msgpack
 
@@ -24,8 +23,6 @@ from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.base import newer_field, wire
 from pyconsul_agent.wire.msgpack import decode, encode
-
-HeaderT = TypeVar("HeaderT")
 
 BODY_BYTES_MAX = 64 * 1024 * 1024
 REPLY_BYTES_MAX = 2000 * 1024 * 1024
@@ -158,7 +155,7 @@ class WholeValueCheck:
         return self._unpacker is not None
 
 
-class MessageReader(Generic[HeaderT]):
+class MessageReader[HeaderT]:
     """Splits a byte stream into (header, body bytes) pairs. The stream is unusable after a DecodeError.
 
     No unpacker is kept between messages, because each uses 44 KiB and most streams on a busy agent are idle in blocking

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, Duration
-
-StructT = TypeVar("StructT")
 
 VARINT = 0
 FIXED64 = 1
@@ -329,7 +327,7 @@ class DurationField(Field):
 # --- messages -------------------------------------------------------------------------------------------------
 
 
-class Message(Generic[StructT]):
+class Message[StructT]:
     """The mapping between a struct and a protobuf message."""
 
     def __init__(self, struct_type: Callable[..., StructT], *fields: Field) -> None:

@@ -14,7 +14,7 @@ This module does not interpret the messages.
 from __future__ import annotations
 
 from functools import cache, lru_cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives.bounded import BoundedCache
@@ -66,8 +66,6 @@ RESPONSE_TYPE_BY_REQUEST: dict[type[RaftRequest], type[RaftResponse]] = {
     TimeoutNowRequest: TimeoutNowResponse,
     RequestPreVoteRequest: RequestPreVoteResponse,
 }
-
-MessageT = TypeVar("MessageT")
 
 
 # --- messages ---------------------------------------------------------------------------------------------------
@@ -219,7 +217,7 @@ class ReplyDecoder:
         return error, _decode_message(RESPONSE_TYPE_BY_REQUEST[request], body)
 
 
-def _decode_message(message_type: type[MessageT], body: bytes) -> MessageT:
+def _decode_message[MessageT](message_type: type[MessageT], body: bytes) -> MessageT:
     # The typed decoder would decline nearly every message, because log IDs and entries are not UTF-8.
     message = msgpack.build(message_type, msgpack.unpack(body))
     for name in _integer_fields(cast(Any, message_type)):

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping
-from typing import Any, ClassVar, TypeVar, cast
+from typing import Any, ClassVar, cast
 
 import msgpack
 
@@ -27,8 +27,6 @@ from pyconsul_agent.primitives.record import Record, field
 from pyconsul_agent.structs.base import GoStruct, wire
 from pyconsul_agent.structs.coordinate import VivaldiCoordinate
 from pyconsul_agent.wire.msgpack import TEXT_ERROR_HANDLER, build, pack, to_plain
-
-T = TypeVar("T")
 
 UINT8_MAX = (1 << 8) - 1
 UINT16_MAX = (1 << 16) - 1
@@ -236,7 +234,7 @@ def decode(data: bytes) -> Message:
     return message
 
 
-def decode_as(message_type: type[T], data: bytes) -> T:
+def decode_as[T](message_type: type[T], data: bytes) -> T:
     """Decode a message that must be of type `message_type`. Raises DecodeError."""
     message = decode(data)
     if not isinstance(message, message_type):

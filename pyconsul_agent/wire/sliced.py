@@ -7,7 +7,7 @@ import typing
 from collections.abc import Callable, Mapping
 from functools import cache
 from io import BytesIO
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 
@@ -27,7 +27,6 @@ from pyconsul_agent.structs.slices import (
 from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR
 from pyconsul_agent.wire.msgpack import build, decode, encode, encode_rows, to_plain_shallow
 
-T = TypeVar("T")
 _DecodedRun = tuple[bytes, tuple[Any, ...]]
 """The bytes of consecutive rows, and the decoded rows."""
 
@@ -123,7 +122,7 @@ def _count_entries(data: bytes) -> int:
     return 0
 
 
-def decode_in_steps(target_type: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:
+def decode_in_steps[T](target_type: type[T], data: bytes, known_runs: DecodedRuns | None = None) -> Steps[T]:
     """Decode like `msgpack.decode`, yielding between slices. Raises DecodeError."""
     if len(data) <= LARGE_BYTES:
         return decode(target_type, data)

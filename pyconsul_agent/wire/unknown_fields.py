@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.base import Open
@@ -13,12 +13,10 @@ from pyconsul_agent.wire.field_shapes import is_set, struct_shape
 from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly, unpack
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
 
-T = TypeVar("T")
-
 NAME_BYTES_MAX = 64
 
 
-def decode_noting_unknown(struct_type: type[T], data: bytes, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
+def decode_noting_unknown[T](struct_type: type[T], data: bytes, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
     """Decode a message, with the result of `build_noting_unknown`. Raises DecodeError."""
     type_as_any: Any = struct_type
     if (decoder := typed_decoder(type_as_any)) is not None:
@@ -29,7 +27,7 @@ def decode_noting_unknown(struct_type: type[T], data: bytes, *, lost_only: bool 
     return build_noting_unknown(struct_type, unpack(data), lost_only=lost_only)
 
 
-def build_noting_unknown(struct_type: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
+def build_noting_unknown[T](struct_type: type[T], value: Any, *, lost_only: bool = False) -> tuple[T, Sequence[str]]:
     """Build a struct and return it with the sorted `Struct.Field` names of its unknown fields. Raises DecodeError.
 
     With `lost_only`, the fields that an `Open` struct keeps are not named.

@@ -3,19 +3,17 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.sim.world import World
 from tests.support.waiting import eventually
-
-T = TypeVar("T")
 
 SETTLE_TURNS = 5
 """The number of event loop iterations that a transport may need to close."""
 CLOSING_S = 30.0
 
 
-def run_sim(seed: int, scenario: Callable[[World], Coroutine[Any, Any, T]], **options: Any) -> T:
+def run_sim[T](seed: int, scenario: Callable[[World], Coroutine[Any, Any, T]], **options: Any) -> T:
     """Run `scenario(world)` in a fresh simulated world, in virtual time. Options are passed to `World`.
 
     Fails if the scenario or a stopped process leaks tasks or sockets.
@@ -63,7 +61,7 @@ async def left_clean() -> AsyncIterator[None]:
     assert not errors, "unhandled:\n" + "\n".join(errors)
 
 
-def run_async(coroutine: Coroutine[Any, Any, T], *, uvloop: bool = False) -> T:
+def run_async[T](coroutine: Coroutine[Any, Any, T], *, uvloop: bool = False) -> T:
     """Run on a real event loop. Fails when a task, a timer or an open transport is left behind."""
     loop_factory: Callable[[], asyncio.AbstractEventLoop] = asyncio.new_event_loop
     if uvloop:

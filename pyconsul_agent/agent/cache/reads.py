@@ -12,7 +12,7 @@ import itertools
 import random
 from collections.abc import Callable, Hashable
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
@@ -62,11 +62,8 @@ OVERFLOW_WARNING = (
     "They will be unavailable while the servers are unreachable"
 )
 
-RequestT = TypeVar("RequestT", bound=QueryOptions)
-ReplyT = TypeVar("ReplyT")
 
-
-class CacheType(Record, Generic[RequestT, ReplyT]):
+class CacheType[RequestT: QueryOptions, ReplyT](Record):
     """A cacheable request type: its name in Consul, its RPC, and whether blocking queries keep it up to date."""
 
     name: str
@@ -85,7 +82,7 @@ CA_ROOTS = CacheType("connect-ca-root", CONNECT_CA_ROOTS, public=True)
 QUERY_EXECUTE = CacheType("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
 
-class CacheResult(Record, Generic[ReplyT]):
+class CacheResult[ReplyT](Record):
     """A reply, whether it was a cache hit, and if so its age."""
 
     value: ReplyT
@@ -156,7 +153,9 @@ class Cache:
         """Apply new values of `entry_fetch_rate` and `entry_fetch_max_burst` after a reload."""
         self._table.set_rate_limit(rate, burst)
 
-    async def prefetch(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> None:
+    async def prefetch[RequestT: QueryOptions, ReplyT](
+        self, kind: CacheType[RequestT, ReplyT], request: RequestT
+    ) -> None:
         """Fill an entry before it is first requested, retrying until a server responds."""
         for failures in itertools.count():
             try:
@@ -185,7 +184,9 @@ class Cache:
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._refresher.close()
 
-    async def get(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> CacheResult[ReplyT]:
+    async def get[RequestT: QueryOptions, ReplyT](
+        self, kind: CacheType[RequestT, ReplyT], request: RequestT
+    ) -> CacheResult[ReplyT]:
         """Return the reply to `request`, whose options set the required freshness and whether to block for a change.
 
         Raises the RPC's error if the fetch fails and no cached value may be used instead.
@@ -215,7 +216,9 @@ class Cache:
         except PermissionRevoked:
             return await self._get_with_new_rights(kind, request, key, deadline)
 
-    async def get_latest(self, kind: CacheType[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def get_latest[RequestT: QueryOptions, ReplyT](
+        self, kind: CacheType[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Return a recent reply of a kind that is not refreshed, or the last one while the servers cannot give one.
 
         The caller waits only briefly for a new reply, and not at all once a fetch has failed. The fetch goes on.
@@ -235,7 +238,7 @@ class Cache:
                 return cached.value
             raise
 
-    async def _get_with_new_rights(
+    async def _get_with_new_rights[RequestT: QueryOptions, ReplyT](
         self, kind: CacheType[RequestT, ReplyT], request: RequestT, key: bytes, deadline: float
     ) -> CacheResult[ReplyT]:
         """End a watcher's wait with the rows that it may see now, unless only a lagging server has reported them."""
@@ -269,7 +272,7 @@ class Cache:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
-    async def _wait_for_fetch(
+    async def _wait_for_fetch[RequestT: QueryOptions, ReplyT](
         self,
         slot: FetchSlot,
         seen_version: int,
@@ -335,7 +338,7 @@ class Cache:
             self._remove_slots([slot.entry])
         return None if caller is None else caller.authorizer
 
-    def _ensure_fetch(
+    def _ensure_fetch[RequestT: QueryOptions, ReplyT](
         self,
         kind: CacheType[RequestT, ReplyT],
         request: RequestT,
@@ -395,7 +398,7 @@ def _copy_error(error: ConsulError) -> ConsulError:
     return copy
 
 
-def cache_key(kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
+def cache_key[RequestT: QueryOptions, ReplyT](kind: CacheType[RequestT, ReplyT], request: RequestT) -> bytes:
     """Return a 16-byte key for the request and its token, ignoring the freshness options."""
     key_request = replace(
         request,

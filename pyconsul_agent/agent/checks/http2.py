@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 from pyconsul_agent.agent.checks.runners import TIMEOUT_S, CheckDependencies, split_address, tls_for_check
 from pyconsul_agent.agent.outgoing.http2 import HTTP2Client
 from pyconsul_agent.env.dialing import open_by_name
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
-
-T = TypeVar("T")
 
 
 def split_target(target: str) -> tuple[str, str, int]:
@@ -20,7 +17,7 @@ def split_target(target: str) -> tuple[str, str, int]:
     return service, *split_address(address)
 
 
-async def run_over_http2(
+async def run_over_http2[T](
     dependencies: CheckDependencies,
     host: str,
     port: int,

@@ -10,7 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.agent.cache.reads import Cache, CacheType, cache_key
 from pyconsul_agent.aio.log import Log
@@ -48,10 +48,6 @@ OUTAGE_ERRORS = (NoServers, NotLeader, Retryable, Unsent, Disconnected, NetError
 FORWARDED_ERROR_PREFIX = "rpc error making call: "
 """The prefix that each hop adds to an error, which makes the same cause read differently on different servers."""
 
-T = TypeVar("T")
-RequestT = TypeVar("RequestT", bound=QueryOptions)
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
-
 
 def mesh_subset_filter(expression: str) -> str:
     """Return the filter that selects a subset among the mesh endpoints of a service.
@@ -63,7 +59,7 @@ def mesh_subset_filter(expression: str) -> str:
     return f'Service.Kind == "terminating-gateway" or {expression}'
 
 
-class LatestResult(MutableRecord, Generic[T]):
+class LatestResult[T](MutableRecord):
     """The last successfully read value, and the failures since then."""
 
     value: T | None = None
@@ -146,7 +142,7 @@ class ProxyReads:
             debounce_s = min(len(self._round_requests) * DEBOUNCE_PER_READ_S, DEBOUNCE_MAX_S)
             self._debounce_timer = asyncio.get_running_loop().call_later(debounce_s, self._end_debounce)
 
-    def memoize(self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
+    def memoize[T](self, name: Hashable, compute: Callable[..., T], *arguments: Any) -> T:
         """Return `compute(*arguments)`, or its result from the last round if its arguments and answers are the same.
 
         `compute` must depend only on its arguments and on what it reads through this object.
@@ -190,7 +186,7 @@ class ProxyReads:
             f"the {result.what} ({result.error or 'no response yet'})" for result in results if result.value is None
         ]
 
-    def cached(
+    def cached[RequestT: QueryOptions, ReplyT: QueryMeta](
         self, description: str, kind: CacheType[RequestT, ReplyT], request: RequestT, *, is_needed: bool = True
     ) -> LatestResult[ReplyT]:
         """Return the latest reply to a request that the cache keeps up to date. `description` names it in the log."""
@@ -211,7 +207,7 @@ class ProxyReads:
             is_local=self._is_local_datacenter(request),
         )
 
-    def poll(
+    def poll[RequestT: QueryOptions, T](
         self, description: str, kind: CacheType[RequestT, T], request: RequestT, *, is_needed: bool = True
     ) -> LatestResult[T]:
         """Return the latest reply to a request that cannot block, and so is repeated at intervals."""
@@ -232,7 +228,7 @@ class ProxyReads:
     def _is_local_datacenter(self, request: QueryOptions) -> bool:
         return getattr(request, "datacenter", "") in ("", self._datacenter)
 
-    def follow(
+    def follow[T](
         self,
         key: Hashable,
         description: str,
@@ -262,7 +258,7 @@ class ProxyReads:
             self._updated_requests.add(key)
             self._on_change()
 
-    async def _run(
+    async def _run[T](
         self, key: Hashable, result: LatestResult[T], fetch_next: Callable[[T | None], Awaitable[T]], *, is_local: bool
     ) -> None:
         logged_cause = ""

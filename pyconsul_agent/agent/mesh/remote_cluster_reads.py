@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.agent.cache.reads import HEALTH_NODES, CacheType
 from pyconsul_agent.agent.mesh.proxy_reads import LatestResult, ProxyReads
@@ -38,7 +38,6 @@ REREAD_PAUSE_S = 1.0
 
 CallPeering = Callable[[Method[Any, Any], Any], Awaitable[Any]]
 Instances = Sequence[CheckServiceNode]
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class RemoteClusterReads:
@@ -100,7 +99,9 @@ class RemoteClusterReads:
         messages = result.value.messages if result.value and not result.is_denied else ()
         return peers.peer_trusts(map(TRUST_BUNDLE.decode, messages or ()), self._own_domain)
 
-    def _watch_query(self, label: str, method: Method[Any, ReplyT], request: QueryOptions) -> LatestResult[ReplyT]:
+    def _watch_query[ReplyT: QueryMeta](
+        self, label: str, method: Method[Any, ReplyT], request: QueryOptions
+    ) -> LatestResult[ReplyT]:
         """Keep a result up to date with blocking queries.
 
         The cache cannot be used, because Consul servers offer these methods only over gRPC.

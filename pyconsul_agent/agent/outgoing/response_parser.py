@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Generator
-from typing import Any, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives import patterns
@@ -33,8 +33,7 @@ _HEADER_NAME = patterns.pattern(rb"[ !#$%&'*+.^_`|~0-9A-Za-z-]*")
 _CHUNK_SIZE = patterns.pattern(rb"(?s)([0-9A-Fa-f]{1,16})[ \t\r]*(?:;.*)?")
 _CONTENT_LENGTH = patterns.pattern(r"0*([0-9]{1,19})")
 
-T = TypeVar("T")
-ParseSteps: TypeAlias = Generator[None, None, T]
+type ParseSteps[T] = Generator[None, None, T]
 """A parsing step, which yields when it needs more bytes."""
 
 

@@ -12,7 +12,7 @@ import hashlib
 import json
 import re
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env, Files, Worker
@@ -117,9 +117,6 @@ def validate_node_id(text: str) -> str:
             "failed to setup node ID: specified NodeID is invalid: uuid is improperly formatted", keys=("node_id",)
         )
     return text
-
-
-T = TypeVar("T")
 
 
 class SavedService(Record):
@@ -357,7 +354,7 @@ class Persistence:
         """Load all saved checks. Corrupt files are logged and set aside."""
         return list(self._load("checks", _parse_saved_check, lambda saved: saved.check.check_id))
 
-    def _load(self, directory: str, parse: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
+    def _load[T](self, directory: str, parse: Callable[[Any], T], identity: Callable[[T], str]) -> Iterator[T]:
         if not self._data_dir:
             return
         for file in self._list_paths(f"{self._data_dir}/{directory}")[:FILES_MAX]:

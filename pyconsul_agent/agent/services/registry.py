@@ -5,7 +5,6 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TypeVar
 
 from pyconsul_agent.agent.checks import definition as definitions
 from pyconsul_agent.agent.checks import exposed
@@ -45,8 +44,6 @@ from pyconsul_agent.wire.go.gotypes import quote
 
 REAP_INTERVAL_S = 30.0
 CHECKS_MAX = 16_384
-
-T = TypeVar("T")
 
 
 class InvalidCheck(ValueError):
@@ -189,7 +186,7 @@ class Registry:
         for timer in self._runners.ttl_timers.values():
             timer.add_grace(grace_s)
 
-    async def run_durably(self, apply_change: Callable[[], T]) -> T:
+    async def run_durably[T](self, apply_change: Callable[[], T]) -> T:
         """Run `apply_change`, which changes the registry, and wait until its changes are durable.
 
         On return, the changes are on disk and, if the servers respond, in the catalog. Raises whatever `apply_change`

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from typing import TypeVar
 
-T = TypeVar("T")
 Undo = Callable[[], object]
 UndoLog = dict[Hashable, Undo]
 """The undo action for each service or check that one request has changed."""
@@ -18,7 +16,7 @@ class Rollbacks:
         self._pending_logs: list[UndoLog] = []
         self._current_log: UndoLog | None = None
 
-    def record(self, journal: UndoLog, apply_change: Callable[[], T]) -> T:
+    def record[T](self, journal: UndoLog, apply_change: Callable[[], T]) -> T:
         """Run `apply_change` and record its changes in `journal`. The caller must call `close` afterwards."""
         self._pending_logs.append(journal)
         self._current_log = journal

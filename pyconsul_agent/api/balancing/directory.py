@@ -8,7 +8,7 @@ import os
 from collections.abc import Callable, Coroutine, Hashable, Sequence
 from contextlib import suppress
 from http import HTTPStatus
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 from weakref import WeakValueDictionary
 
 from pyconsul_agent.api.balancing.discovery import (
@@ -30,7 +30,6 @@ from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.rows import list_parser
 from pyconsul_agent.errors import ConsulError
 
-T = TypeVar("T")
 Work = Callable[[Caller], Coroutine[Any, Any, None]]
 
 FAILOVERS_MAX = 8
@@ -139,7 +138,7 @@ class Directory:
     def _instances(self, name: ServiceName, lookup_kind: str, node: str = "") -> Table[Destinations]:
         return self._table((name, lookup_kind, node), lambda: _read_destinations(name, lookup_kind, node), name.service)
 
-    def _table(self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
+    def _table[T](self, key: Hashable, read: Callable[[], Call[T]], service: str = "") -> Table[T]:
         if self._connection is not None:
             check_confinement(self._connection)  # a cached table would return the other agent's instances
         if (owner := self._owner()) != self._owned_by:
@@ -164,7 +163,7 @@ class Directory:
         digest = hashlib.sha256(repr((connection_key(self._connection), key)).encode()).hexdigest()
         return LocalCopy(self.shared_prefix + digest[:32])
 
-    async def _table_value(self, table: Table[T], end: float) -> T:
+    async def _table_value[T](self, table: Table[T], end: float) -> T:
         value = await table.value(self._caller, end)
         if table.wants_watch():
             self._ensure_watch(table)

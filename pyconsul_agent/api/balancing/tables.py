@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.api.balancing.discovery import Destinations
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
@@ -16,8 +16,6 @@ from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER, Reply
 from pyconsul_agent.api.watching import PAUSE_S, POLL_S, WAIT_S, longest_wait_s, wait_text
 from pyconsul_agent.primitives.backoff import backoff_s
-
-T = TypeVar("T")
 
 USABLE_IN_OUTAGE_S = 3600.0
 """How long a cached result remains usable after Consul's last response."""
@@ -72,7 +70,7 @@ class _LeaderCheck:
         self._had_leader = has_leader
 
 
-class Table(Generic[T]):
+class Table[T]:
     """The cached result of a read. Tasks and threads share it without a lock; at worst they duplicate a read."""
 
     def __init__(self, call: Call[T], service: str = "", local_copy: LocalCopy | None = None) -> None:

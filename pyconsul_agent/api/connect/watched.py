@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.api.caller import Caller
@@ -14,15 +14,13 @@ from pyconsul_agent.api.transport import NOT_FOUND
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.primitives.backoff import backoff_s
 
-T = TypeVar("T")
-
 PAUSE_S = 0.05
 PAUSE_S_MAX = 2.0
 PARSE_ERRORS = (ValueError, LookupError, TypeError, AttributeError)
 """The exceptions raised when parsing a response with an unexpected structure."""
 
 
-class WatchedValue(Generic[T]):
+class WatchedValue[T]:
     """A watched value. Call `load` once, then run `follow` in a task. Attributes may be read from any thread."""
 
     value: T

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, TypeVar, Unpack
+from typing import Any, Literal, Unpack
 
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -28,8 +28,6 @@ from pyconsul_agent.api.endpoints.acl_rows import AuthMethod, BindingRule, Polic
 from pyconsul_agent.api.operations import Group, M, operation
 from pyconsul_agent.api.rows import Document, Reader, list_parser, optional_parser, parse_document, parser_for
 from pyconsul_agent.primitives import patterns
-
-T = TypeVar("T")
 
 ACL_PATH = "/v1/acl"
 UUID = patterns.pattern(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}", re.IGNORECASE)
@@ -310,7 +308,7 @@ class ACL(Group[M]):
         return read_call(f"{ACL_PATH}/binding-rules", list_parser(BindingRule), options, {"authmethod": method})
 
 
-def upsert_call(kind: str, id: str | None, read: Reader[T], options: Options, body: Any = None) -> Call[T]:
+def upsert_call[T](kind: str, id: str | None, read: Reader[T], options: Options, body: Any = None) -> Call[T]:
     """Build a call that creates an ACL object, or replaces it if `id` is given.
 
     `kind` is "token", "policy", "role", "auth-method" or "binding-rule".
@@ -318,7 +316,7 @@ def upsert_call(kind: str, id: str | None, read: Reader[T], options: Options, bo
     return write_call("PUT", f"{ACL_PATH}/{kind}" + ("" if id is None else f"/{quote_name(id)}"), read, options, body)
 
 
-def lookup(kind: str, key: str, read: Reader[T], options: ReadOptions, *, by_name: bool = False) -> Call[T]:
+def lookup[T](kind: str, key: str, read: Reader[T], options: ReadOptions, *, by_name: bool = False) -> Call[T]:
     """Build a call that reads an ACL object by ID or by name."""
     call = read_call(
         f"{ACL_PATH}/{kind}/{'name/' * by_name}{quote_name(key)}", read, options, accepted_statuses=MISSING

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeVar, Unpack, cast
+from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from pyconsul_agent.api.calls import (
     MISSING,
@@ -37,8 +37,6 @@ from pyconsul_agent.api.endpoints.kv_calls import (
 from pyconsul_agent.api.errors import LockConflict, NotFound
 from pyconsul_agent.api.operations import Blocking, Group, M, operation, procedure, watching
 from pyconsul_agent.api.rows import first_item_parser
-
-T = TypeVar("T")
 
 
 class KV(Group[M]):
@@ -241,7 +239,7 @@ def _count(limit: int) -> int:
     return limit
 
 
-def _paginate(call: Call[list[T]], limit: int | None, after_key: str, name: Callable[[T], str]) -> Call[list[T]]:
+def _paginate[T](call: Call[list[T]], limit: int | None, after_key: str, name: Callable[[T], str]) -> Call[list[T]]:
     """Add pagination to a list call. HashiCorp Consul ignores the parameters, so the result is also trimmed locally."""
     if limit is None and not after_key:
         return call

@@ -9,11 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from http import HTTPStatus
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.api.errors import APIError
-
-T = TypeVar("T")
 
 SERVICE_NAMES = "/v1/catalog/services"
 """The only endpoint whose response does not include the peer name. `Caller.result` verifies it by reading `NODES`."""
@@ -21,7 +19,7 @@ NODES = "/v1/catalog/nodes"
 _PATHS_WITH_ROWS = ("/v1/health/", NODES, "/v1/catalog/service/", "/v1/catalog/connect/", "/v1/catalog/node-services/")
 
 
-def peer_reader(path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
+def peer_reader[T](path: str, peer: str, read: Callable[[Any], T]) -> Callable[[Any], T]:
     """Wrap a response parser so that it rejects local rows. Raises ValueError if the path does not support peers."""
     if not isinstance(peer, str):
         raise TypeError(f"peer must be the name of a peering, not {type(peer).__name__}")

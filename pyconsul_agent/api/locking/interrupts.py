@@ -18,7 +18,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from contextlib import suppress
 from types import CodeType, FrameType
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.locking import blocks, instruction_hooks
@@ -26,8 +26,6 @@ from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets
 from pyconsul_agent.api.locking.instruction_hooks import INSTRUCTION_HOOKS
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.env.gc_pause import pause_gc
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 TICK_S = 0.1
 """How often to check the clock, and whether an interrupted block is still running.
@@ -56,7 +54,7 @@ class LockInterrupt(BaseException):
     """
 
 
-def uninterrupted(function: F) -> F:
+def uninterrupted[F: Callable[..., Any]](function: F) -> F:
     """Mark a cleanup function, so that no interrupt is sent to a thread while it is running the function."""
     _UNINTERRUPTIBLE_CODE.add(function.__code__)
     return function

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Generic
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from pyconsul_agent.api import blocking
 from pyconsul_agent.api.caller import BlockingCaller
@@ -25,19 +25,12 @@ from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
 
 if TYPE_CHECKING:
-    from typing import TypeVar  # defaults need Python 3.13
-
     from pyconsul_agent.api.consul import Consul
 
-    C = TypeVar("C", default=Consul)
-    R = TypeVar("R", default=Registration)
-else:
-    from typing import TypeVar
+# These are invariant. As type parameters of the class, they would be inferred as covariant.
+C = TypeVar("C", default="Consul")
+R = TypeVar("R", default=Registration)
 
-    C = TypeVar("C")
-    R = TypeVar("R")
-
-T = TypeVar("T")
 ASGI = Callable[[Any, Any, Any], Awaitable[None]]
 
 DEREGISTER_TIMEOUT_S = 2.0
@@ -235,7 +228,7 @@ class WebService(Generic[C, R]):
 
         return with_lifespan
 
-    def wsgi(self, application: T) -> T:
+    def wsgi[T](self, application: T) -> T:
         """Register the service immediately and return the WSGI application unchanged.
 
         Use this with Flask or in Django's `wsgi.py`. A background thread sends heartbeats, and the service is

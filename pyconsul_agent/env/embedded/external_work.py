@@ -7,13 +7,11 @@ while it waits.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.env.base import Blocking, Env, Net, Process, ProcessResult, Resolver, Worker
 from pyconsul_agent.env.embedded.loop_thread import FastForwardLoop
 from pyconsul_agent.primitives.record import replace
-
-T = TypeVar("T")
 
 
 def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
@@ -28,7 +26,7 @@ def track_external_work(env: Env, loop: FastForwardLoop) -> Env:
     )
 
 
-async def _hold_clock_during(loop: FastForwardLoop, awaitable: Awaitable[T]) -> T:
+async def _hold_clock_during[T](loop: FastForwardLoop, awaitable: Awaitable[T]) -> T:
     is_done = False
     loop.wait_for(lambda: is_done)
     try:
@@ -42,7 +40,7 @@ class _TrackedWorker:
         self._worker = worker
         self._loop = loop
 
-    async def __call__(self, function: Callable[[], T]) -> T:
+    async def __call__[T](self, function: Callable[[], T]) -> T:
         return await _hold_clock_during(self._loop, self._worker(function))
 
     async def close(self) -> None:

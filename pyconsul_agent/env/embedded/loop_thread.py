@@ -16,14 +16,12 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env import boot_clock, real_time
 from pyconsul_agent.env.embedded import forks
 from pyconsul_agent.errors import ConsulError
-
-T = TypeVar("T")
 
 CLOCK_SKIP_S_MAX = 1.0
 """The largest clock jump, so that code that polls the clock sees it advance."""
@@ -108,7 +106,7 @@ class FastForwardLoop(asyncio.SelectorEventLoop):
         finally:
             self._skipping_selector.targets.remove(target_time)
 
-    async def fast_forward_during(self, coroutine: Coroutine[Any, Any, T], seconds_max: float) -> T:
+    async def fast_forward_during[T](self, coroutine: Coroutine[Any, Any, T], seconds_max: float) -> T:
         """Fast-forward the clock while `coroutine` runs, so that it never waits for a timer. Raises TimeoutError."""
         target_time = self.time() + seconds_max
         self._skipping_selector.targets.append(target_time)
@@ -147,7 +145,7 @@ class FastForwardClock:
 _AT_ONCE = ContextVar("_AT_ONCE", default=False)
 
 
-def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
+def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine that awaits only `LoopThread.call` and return its result. Blocks; needs no event loop."""
     reset_token = _AT_ONCE.set(True)
     try:
@@ -187,7 +185,7 @@ class LoopThread:
         finally:
             asyncio.set_event_loop(None)
 
-    def run(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop's thread and block until it finishes."""
         future = self._submit(coroutine)
         try:
@@ -195,7 +193,7 @@ class LoopThread:
         finally:
             future.cancel()  # the work must not continue after Ctrl-C
 
-    async def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
+    async def call[T](self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run `coroutine` on the loop's thread and await it without blocking the caller's asyncio or trio loop.
 
         Cancelling the caller cancels the work and waits for its cleanup. Inside `run_blocking`, this call blocks.
@@ -225,7 +223,7 @@ class LoopThread:
                 await asyncio.wait([future])
             raise
 
-    def _submit(self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
+    def _submit[T](self, coroutine: Coroutine[Any, Any, T]) -> concurrent.futures.Future[T]:
         self._require_usable(coroutine)
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
@@ -266,7 +264,7 @@ def _is_in_trio() -> bool:
         return False
 
 
-async def _await_in_trio(future: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
+async def _await_in_trio[T](future: concurrent.futures.Future[T], cancel: Callable[[], None]) -> T:
     trio = sys.modules["trio"]
     token = trio.lowlevel.current_trio_token()
     done = trio.Event()
@@ -281,7 +279,7 @@ async def _await_in_trio(future: concurrent.futures.Future[T], cancel: Callable[
     return future.result()
 
 
-def _copy_outcome(task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
+def _copy_outcome[T](task: asyncio.Task[T], future: concurrent.futures.Future[T]) -> None:
     """Copy a finished task's outcome to a future."""
     if task.cancelled():
         future.cancel()

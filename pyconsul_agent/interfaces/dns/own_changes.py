@@ -6,8 +6,6 @@ the commit 50 to 100 ms later. So for a moment after such a change, lookups ask 
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import timeout
@@ -16,9 +14,6 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryOptions
-
-RequestT = TypeVar("RequestT", bound=QueryOptions)
-ReplyT = TypeVar("ReplyT")
 
 FOLLOWER_LAG_S = 1.0
 LEADER_TIMEOUT_S = 1.0
@@ -44,7 +39,9 @@ class OwnChanges:
             self.recent_until = 0.0
         return self.recent_until > 0
 
-    async def ask_leader(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT | None:
+    async def ask_leader[RequestT: QueryOptions, ReplyT](
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT | None:
         """Return the leader's reply, or None if the lookup must do without it."""
         try:
             async with timeout(LEADER_TIMEOUT_S):

@@ -6,7 +6,6 @@ Raises PermissionDenied or HTTPError.
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from typing import TypeVar
 
 from pyconsul_agent.acl.access import Access, needs_predicate
 from pyconsul_agent.acl.authorizer import Authorizer
@@ -23,8 +22,6 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import NODE_MAINTENANCE_CHECK_ID, SERVICE_MAINTENANCE_PREFIX
 from pyconsul_agent.structs.proxy_rules import CONNECT_PROXY
 from pyconsul_agent.wire.go.gotypes import quote
-
-RowT = TypeVar("RowT")
 
 SERF_HEALTH = "serfhealth"
 """The lowercase ID of the node health check that servers maintain in the catalog."""
@@ -109,7 +106,7 @@ def require_check_definition(
             raise PermissionDenied("Permission denied: Missing service:read on the aliased service")
 
 
-def _rows_with_id(rows: Mapping[str, RowT], identity: str) -> list[RowT]:
+def _rows_with_id[RowT](rows: Mapping[str, RowT], identity: str) -> list[RowT]:
     """Return the rows with this ID, ignoring case as the catalog does."""
     lowercase_id = identity.lower()
     return [row for key, row in rows.items() if key.lower() == lowercase_id]

@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Collection
-from typing import TypeVar
 
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
-
-RowT = TypeVar("RowT")
 
 ERROR_PREFIX = "Failed to create boolean expression evaluator: "
 DEFAULT_WEIGHTS = Weights(passing=1, warning=1)
@@ -27,7 +24,7 @@ def filtered_services(request: Request, services: Collection[NodeService]) -> Co
     return filter_rows(request, NodeService, weighted_services)
 
 
-def filter_rows(request: Request, row_type: type, rows: list[RowT]) -> Collection[RowT]:
+def filter_rows[RowT](request: Request, row_type: type, rows: list[RowT]) -> Collection[RowT]:
     """Return the rows that match the request's filter. Raises HTTPError."""
     text = request.query.get("filter")
     if not text:

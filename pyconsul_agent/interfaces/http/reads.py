@@ -7,7 +7,7 @@ headers.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from pyconsul_agent.agent.cache import reads as cache
 from pyconsul_agent.agent.delegate import Caller
@@ -21,11 +21,8 @@ from pyconsul_agent.structs.base import Duration
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
-RequestT = TypeVar("RequestT", bound=QueryOptions)
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
-
-async def read(
+async def read[RequestT: QueryOptions, ReplyT: QueryMeta](
     caller: Caller, method: Method[RequestT, ReplyT], rpc_request: RequestT, *, error_headers: bool = True
 ) -> ReplyT:
     """Perform a read RPC. An error becomes an HTTPError with zeroed meta headers, unless `error_headers` is False.
@@ -44,7 +41,7 @@ async def read(
         _raise_read_error(error)
 
 
-async def read_cached(
+async def read_cached[RequestT: QueryOptions, ReplyT: QueryMeta](
     caller: Caller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], rpc_request: RequestT
 ) -> tuple[ReplyT, dict[str, str], Callable[[], bool] | None]:
     """Read as `read` does, or from the agent's cache if the request asks for that.
@@ -60,7 +57,7 @@ async def read_cached(
     return cache_result.value, cache_result.headers, cache_result.is_current
 
 
-def translate_addresses(reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
+def translate_addresses[ReplyT: QueryMeta](reply: ReplyT, datacenter: str, defaults: Defaults) -> ReplyT:
     """Return a reply from `datacenter` with addresses that this agent's clients can reach (`translate_wan_addrs`)."""
     return with_wan_addresses(reply) if defaults.translates_addresses and datacenter != defaults.datacenter else reply
 

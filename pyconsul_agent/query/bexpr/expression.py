@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.query.bexpr.fields import Field, fields_of
@@ -26,7 +26,6 @@ FILTER_CACHE_MAX = 256
 SEARCH_STEPS_MAX = 1 << 26
 """The budget for all of a filter's searches in one response: about a second with worst-case rows."""
 
-RowT = TypeVar("RowT")
 Predicate = Callable[[Any], bool]
 
 
@@ -60,12 +59,12 @@ class Filter:
         self._regex_budget = _RegexBudget()
         self._predicate = _compile(tree, fields_of(row_type), self._regex_budget)
 
-    def select(self, rows: Iterable[RowT]) -> list[RowT]:
+    def select[RowT](self, rows: Iterable[RowT]) -> list[RowT]:
         """Return the rows that match. Raises ValueError if the regular expression searches could take too long."""
         self._regex_budget.left = SEARCH_STEPS_MAX
         return [row for row in rows if self._predicate(row)]
 
-    def select_in_steps(self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
+    def select_in_steps[RowT](self, rows: Sequence[RowT]) -> Steps[list[RowT]]:
         """Return the rows that match, like `select`, but yield between slices of rows."""
         self._regex_budget.left = SEARCH_STEPS_MAX
         return in_slices(rows, lambda part: filter(self._predicate, part))

@@ -16,7 +16,7 @@ import os
 import shlex
 import sqlite3
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep
@@ -43,7 +43,6 @@ from pyconsul_agent.structs.raft import DAMAGED_PREFIX, LogEntry, LogState, Snap
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.raft.log_copy import LogCopy
 
-T = TypeVar("T")
 
 LOG_FILE = "log.sqlite"
 RAFT_FILES = (f"{LOG_FILE}-wal", f"{LOG_FILE}-shm", LOG_FILE, HIGH_WATER_FILE, "snapshots")
@@ -367,7 +366,7 @@ class SqliteRaftStorage:
             raise StorageError("raft storage: closed")
         return self._writer
 
-    async def _run_exclusively(self, operation: Callable[[], T]) -> T:
+    async def _run_exclusively[T](self, operation: Callable[[], T]) -> T:
         def first_failure_is_final() -> T:
             if self._failure:
                 raise StorageError(f"raft storage: cannot commit after an earlier commit failed: {self._failure}")

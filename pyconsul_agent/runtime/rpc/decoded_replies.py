@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Hashable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.budget.large_reads import Reader, current_reader
@@ -19,8 +19,6 @@ from pyconsul_agent.structs.query_key import LIST_METHODS, query_key
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.encoded_list import ROW_MEMORY_FACTOR
 from pyconsul_agent.wire.sliced import LARGE_BYTES, DecodedRuns, decode_in_steps, decoded_bytes
-
-ReplyT = TypeVar("ReplyT")
 
 SHARED_REPLY_BYTES_MIN = 4096
 SHARED_REPLY_BYTES_MAX = 4 * 1024 * 1024
@@ -42,7 +40,7 @@ class ReplyDecoder:
         self._reply_cache = ShortLivedCache[tuple[str, bytes], Any](memory.caches)
         self._decoded_runs = ReadCache[Hashable, DecodedRuns](memory.caches)
 
-    async def decode(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+    async def decode[ReplyT](self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         """Decode `data`, the reply to `request`. Raises RPCError."""
         try:
             if SHARED_REPLY_BYTES_MIN <= len(data) <= SHARED_REPLY_BYTES_MAX and self._may_be_shared(
@@ -59,7 +57,7 @@ class ReplyDecoder:
         except DecodeError as error:
             raise netrpc.undecodable_reply_error(error) from error
 
-    async def _decode_in_turn(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+    async def _decode_in_turn[ReplyT](self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         if len(data) <= LARGE_BYTES or not is_bulk_read(method.name):
             return await self._decode_in_slices(method, request, data)
         with self._holding(data), ExitStack() as stack:
@@ -85,7 +83,7 @@ class ReplyDecoder:
                 del self._callers_by_reply[id(data)]
                 self._large_reads.received_bytes -= len(data)
 
-    async def _decode_in_slices(self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
+    async def _decode_in_slices[ReplyT](self, method: Method[Any, ReplyT], request: object, data: bytes) -> ReplyT:
         key = query_key(method, request) if len(data) > LARGE_BYTES and method.name in LIST_METHODS else None
         runs = None if key is None else self._decoded_runs.get(key)
         if runs is None and key is not None and self._decoded_runs.admits(key):

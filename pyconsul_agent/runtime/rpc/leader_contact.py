@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.notifier import Notifier
@@ -22,11 +22,8 @@ from pyconsul_agent.aio.timeouts import Timeout, sleep, timeout
 from pyconsul_agent.errors import NoLeader, RPCError
 from pyconsul_agent.lock_deadlines import CONTACT_INTERVAL_S, CONTACT_RETRY_S
 
-ReplyT = TypeVar("ReplyT")
-ServerT = TypeVar("ServerT")
 
-
-class LeaderContact(Generic[ServerT]):
+class LeaderContact[ServerT]:
     """Checks that some server reports a leader, for as long as a call depends on that."""
 
     def __init__(
@@ -49,7 +46,7 @@ class LeaderContact(Generic[ServerT]):
         self._asked_servers: set[ServerT] = set()
         """The servers whose response is outstanding."""
 
-    async def guard(self, call: Coroutine[Any, Any, ReplyT]) -> ReplyT:
+    async def guard[ReplyT](self, call: Coroutine[Any, Any, ReplyT]) -> ReplyT:
         """Await a call. Raises NoLeader if the contact is lost first."""
         if self._has_failed:
             call.close()

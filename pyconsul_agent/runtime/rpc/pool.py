@@ -11,7 +11,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import cached_property, partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pyconsul_agent.aio.inline import PendingResult
 from pyconsul_agent.aio.log import Log
@@ -33,9 +33,6 @@ from pyconsul_agent.structs.methods import STATUS_PING, Empty, Method
 from pyconsul_agent.structs.requests import WAIT_MAX
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import BODY_BYTES_MAX, FirstByte
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
 
 CLIENT_IDLE_TIMEOUT_S = 127.0
 SERVER_IDLE_TIMEOUT_S = 120.0
@@ -118,7 +115,7 @@ class RPCPool:
         """The number of open sessions."""
         return len(self._sessions)
 
-    async def call(
+    async def call[RequestT, ReplyT](
         self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT, timeout_s: float = 0.0
     ) -> ReplyT:
         """Call a method on one server. The reply may be shared with other callers. Raises RPCError.
@@ -158,7 +155,9 @@ class RPCPool:
             raise as_rpc_error(outcome)  # a new exception gives each caller its own traceback
         return outcome
 
-    async def probe(self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def probe[RequestT, ReplyT](
+        self, server: ServerAddress, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> ReplyT:
         """Like `call`, but if the server drops the connection, reconnect once to report the reason (usually TLS).
 
         A late reply starts a check of the connection. Raises RPCError or NetError.

@@ -8,13 +8,10 @@ are separate: the time that a query was blocked is not spent waiting for a serve
 from __future__ import annotations
 
 import asyncio
-from typing import Generic, TypeVar
 
 from pyconsul_agent.errors import Disconnected, RPCError, ServerStopping, Unsent
 from pyconsul_agent.structs.methods import CATALOG_NODE_SERVICES, HEALTH_SERVICE_NODES
 from pyconsul_agent.structs.requests import QueryOptions, is_cache_refresh, wait_s_of, with_wait, without_wait
-
-RequestT = TypeVar("RequestT")
 
 BLOCKED_AFTER_S = 1.0
 """A blocking query that fails later than this had been accepted, and was waiting for a change."""
@@ -47,7 +44,7 @@ def is_interruption(error: RPCError) -> bool:
     return isinstance(error, Disconnected | ServerStopping) and not isinstance(error, Unsent)
 
 
-class Retries(Generic[RequestT]):
+class Retries[RequestT]:
     """Tracks one call's attempts. `started_at` is the event loop's time at which the first attempt began."""
 
     __slots__ = ("_attempt_started_at", "_has_failed", "_request", "_started_at", "_waiting_since")

@@ -9,19 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Hashable, Sequence
-from typing import Generic, TypeVar
 
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.errors import ConnectionLost, ConsulError
-
-ServerT = TypeVar("ServerT", bound=Hashable)
-ConnectionT = TypeVar("ConnectionT")
 
 HEAD_START_S = 0.5
 """How long a dial runs before the next server is dialed too. DNS clients retry after one to five seconds."""
 
 
-class SharedDials(Generic[ServerT, ConnectionT]):
+class SharedDials[ServerT: Hashable, ConnectionT]:
     """Runs at most one dial per server. A dial continues when its callers leave.
 
     `dial` adds a connection to its pool, or raises ConsulError. `find` returns a usable connection from that pool.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cached_property, lru_cache
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.acl import visible
 from pyconsul_agent.acl.authorizer import MANAGE_ALL, Authorizer
@@ -28,14 +28,11 @@ from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.requests import QueryMeta
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, in_slices, run_steps
 
-RowT = TypeVar("RowT")
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
-
 AUTHORIZERS_MAX = 1024
 _NO_ROWS = Tables()
 
 
-class VisibleRows(Generic[RowT]):
+class VisibleRows[RowT]:
     """The read-only part of a `Table`, without the rows that `can_see` rejects.
 
     `hides_all` means that it rejects all rows.
@@ -330,7 +327,7 @@ def has_hidden_rows(view: Store) -> bool:
     return isinstance(tables, View) and tables.has_hidden
 
 
-def with_filtered_view(
+def with_filtered_view[ReplyT: QueryMeta](
     store: Store, authorizer: Authorizer, query: Callable[[Store, WatchSet], ReplyT], form: type[View] = View
 ) -> Callable[[WatchSet], ReplyT]:
     """Wrap a query for `Blocking.run` so that each run reads a fresh view and reports whether rows were omitted."""
@@ -345,7 +342,7 @@ def with_filtered_view(
     return run
 
 
-def on_frozen_view(
+def on_frozen_view[ReplyT: QueryMeta](
     store: Store,
     authorizer: Authorizer,
     query: Callable[[Store, WatchSet], Steps[ReplyT]],

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
 from pyconsul_agent.aio.pacing import run_paced
@@ -53,9 +53,6 @@ from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, count_rows
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.call_fields import token_and_datacenter
 from pyconsul_agent.wire.sliced import encode_in_steps
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
 
 EXPECTED_ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
@@ -132,7 +129,7 @@ class Dispatcher:
         self._reply_decoder = replies or ReplyDecoder(AgentMemory())
         self.encoded_replies = EncodedReplies(budget or CacheBudget())
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Serve a call from this server's own agent, without encoding it if it is served locally. Raises RPCError."""
         endpoint = self._find_endpoint(method.name)
         try:

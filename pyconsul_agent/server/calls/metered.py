@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from pyconsul_agent.env.base import Address, Clock
 from pyconsul_agent.errors import RPCRateExceeded
@@ -15,14 +15,11 @@ from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.telemetry.meters import RPCMeter
 
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
-
 
 class Dispatch(RequestDispatcher, Protocol):
     """The interface of the metered dispatcher, implemented by `server.calls.dispatch.Dispatcher`."""
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT: ...
 
     def is_read(self, method_name: str) -> bool:
         """Return whether this is the name of a known read method."""
@@ -37,7 +34,7 @@ class MeteredDispatch:
         self._meter = meter
         self._now = clock.monotonic
 
-    async def call(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Rate-limit and measure `Dispatcher.call`."""
         started_at = self._now()
         has_failed = True

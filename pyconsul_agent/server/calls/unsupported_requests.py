@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives import patterns
@@ -11,8 +11,6 @@ from pyconsul_agent.structs.methods import Method
 from pyconsul_agent.wire.msgpack import decode
 from pyconsul_agent.wire.unknown_fields import decode_noting_unknown
 
-RequestT = TypeVar("RequestT")
-
 NAMED_FIELDS_MAX = 8
 SELECTOR_FIELDS = (".PeerName", ".Peer", ".SamenessGroup")
 """The fields that select what a read is about. Other unknown fields only fine-tune the reply."""
@@ -20,7 +18,7 @@ _SELECTOR_PATTERN = patterns.pattern(rb"(?:Peer(?:Name)?|SamenessGroup)[\xa1-\xb
 """Finds one of these keys followed by a non-empty value, so that all other reads skip the search for unknown fields."""
 
 
-def decode_call(method: Method[RequestT, Any], body: bytes) -> RequestT:
+def decode_call[RequestT](method: Method[RequestT, Any], body: bytes) -> RequestT:
     """Decode the request in `body`.
 
     Raises DecodeError if it is malformed, and RPCError for a write that sets an unknown field or a read that sets one

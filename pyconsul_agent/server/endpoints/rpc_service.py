@@ -5,15 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from functools import partial
 from inspect import isgeneratorfunction
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 from pyconsul_agent.server.acl.view import View, on_frozen_view, with_filtered_view
 from pyconsul_agent.server.protocols import Endpoint
 from pyconsul_agent.server.reads.blocking import BlockingQueries
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.methods import Method
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., Any])
 
 
 class RPCService:
@@ -44,7 +42,7 @@ class StoreService(RPCService):
         self._blocking = blocking
 
 
-def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
+def rpc_handler[FunctionT: Callable[..., Any]](method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
     """Declare `function(self, request)` as the handler. A keyword `caller` receives the caller's `ResolvedToken`."""
 
     def declare(function: FunctionT) -> FunctionT:
@@ -55,7 +53,7 @@ def rpc_handler(method: Method[Any, Any]) -> Callable[[FunctionT], FunctionT]:
     return declare
 
 
-def query_handler(
+def query_handler[FunctionT: Callable[..., Any]](
     method: Method[Any, Any],
     view: type[View] | None = None,
     *,
@@ -129,7 +127,9 @@ def _change_detector(field: str, client_index: int) -> Callable[[Any], bool]:
     return has_changed
 
 
-def _add_declaration(function: FunctionT, make_endpoint: Callable[[Any, Any], Endpoint]) -> FunctionT:
+def _add_declaration[FunctionT: Callable[..., Any]](
+    function: FunctionT, make_endpoint: Callable[[Any, Any], Endpoint]
+) -> FunctionT:
     vars(function).setdefault("declared", []).append(make_endpoint)
     return function
 

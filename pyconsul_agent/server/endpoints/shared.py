@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.errors import ConsulError, RaftError, RPCError, as_rpc_error
@@ -18,8 +18,6 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import QuerySource
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.msgpack import encode
-
-RowT = TypeVar("RowT")
 
 
 async def propose(
@@ -41,7 +39,7 @@ async def propose(
     return result
 
 
-def filter_rows(text: str, row_type: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
+def filter_rows[RowT](text: str, row_type: type, rows: Sequence[RowT]) -> Steps[tuple[RowT, ...] | None]:
     """Return the rows that match the filter. With no filter, return all rows, or None if empty. Raises RPCError."""
     if not text:
         return tuple(rows) or None
@@ -72,7 +70,7 @@ class DistanceSorter:
         self._store = store
         self._datacenter = datacenter
 
-    def sort(
+    def sort[RowT](
         self, source: QuerySource, rows: list[RowT], node_of: Callable[[RowT], str], rights: Authorizer
     ) -> list[RowT]:
         """Sort by distance from `source.node`, unless that node is unset, unknown, hidden or in another datacenter."""

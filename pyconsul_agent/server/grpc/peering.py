@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.error_codes import ErrorCode, has_code
 from pyconsul_agent.errors import RPCError
@@ -27,7 +27,6 @@ from pyconsul_agent.wire.grpc import GRPCError, Status
 from pyconsul_agent.wire.protobuf import Message, bytes_field, number_field
 from pyconsul_agent.wire.raw_message import RawMessage
 
-ReplyT = TypeVar("ReplyT")
 Reply = tuple[bytes, Metadata]
 
 
@@ -49,7 +48,7 @@ def peering_methods(call: RemoteCaller) -> dict[str, UnaryMethod]:
     }
 
 
-async def _call(call: RemoteCaller, method: Method[Any, ReplyT], request: Any) -> ReplyT:
+async def _call[ReplyT](call: RemoteCaller, method: Method[Any, ReplyT], request: Any) -> ReplyT:
     try:
         return await call(method, request)
     except GRPCError:
@@ -70,7 +69,7 @@ async def _write(
     return bytes_field(1, exact_key(result)) if isinstance(result, str) else b"", {}
 
 
-async def _read(call: RemoteCaller, method: Method[Any, ReplyT], metadata: Metadata, **fields: Any) -> ReplyT:
+async def _read[ReplyT](call: RemoteCaller, method: Method[Any, ReplyT], metadata: Metadata, **fields: Any) -> ReplyT:
     wait = metadata.get("max-query-time", "0")
     try:
         request = method.request(

@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.aio.log import Log
@@ -28,9 +28,6 @@ from pyconsul_agent.wire import subscribe
 if TYPE_CHECKING:
     from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
     from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
-
-RequestT = TypeVar("RequestT")
-ReplyT = TypeVar("ReplyT")
 
 
 class Streaming:
@@ -95,7 +92,7 @@ class Streaming:
         rpc_call = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
         await transfer(rpc_call, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
 
-    async def call_peering(self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
+    async def call_peering[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         """Call a peering method on the leader, whether pyconsul or Consul. Raises RPCError."""
         assert self._call is not None, "operator requests require an RPC dispatcher"
         try:

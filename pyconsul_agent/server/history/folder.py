@@ -18,7 +18,7 @@ import contextlib
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import pairwise
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives import patterns
@@ -47,7 +47,6 @@ from pyconsul_agent.server.history.row_types import (
 from pyconsul_agent.server.history.rows import KeepPredicate
 
 WRITE_BUFFER_BYTES = 1024 * 1024
-T = TypeVar("T")
 
 PREFIXES_FILE = "prefixes"
 TERMS_FILE = "terms"
@@ -170,7 +169,7 @@ class MemoryStorage:
         return len(self._file(path))
 
 
-async def run_inline(operation: Callable[[], T]) -> T:
+async def run_inline[T](operation: Callable[[], T]) -> T:
     """Run `operation` immediately. This is the worker for a `MemoryStorage`."""
     return operation()
 
@@ -189,7 +188,7 @@ class JournalFiles:
         self._indexes: dict[Segment, SegmentIndex] = {}
         """The loaded index of each segment. Only the worker thread may access this."""
 
-    async def _run_in_worker(self, operation: Callable[[], T]) -> T:
+    async def _run_in_worker[T](self, operation: Callable[[], T]) -> T:
         result: T = await self._worker(operation)
         return result
 

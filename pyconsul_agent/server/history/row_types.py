@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Literal, NamedTuple, cast
 
 Row = tuple[Any, ...]
 Version = tuple[int, int, bytes]
@@ -127,10 +127,9 @@ class NamedRow(NamedTuple):
     actor: str
 
 
-View = TypeVar("View", KeySetRow, KeysDeletedRow, CatalogRow, NamedRow)
-
-
-def _make_row_view(layout: type[View]) -> Callable[[Row], View]:
+def _make_row_view[View: (KeySetRow, KeysDeletedRow, CatalogRow, NamedRow)](
+    layout: type[View],
+) -> Callable[[Row], View]:
     """Return a function that views a row as `layout`. Unlike `_make`, it costs no Python call and checks no length."""
     return cast("Callable[[Row], View]", partial(tuple.__new__, layout))
 

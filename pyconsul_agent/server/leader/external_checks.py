@@ -6,7 +6,6 @@ This runs on the leader, so that it depends on neither a check runner nor an ACL
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
-from typing import TypeVar
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.pacing import run_paced
@@ -27,8 +26,6 @@ from pyconsul_agent.structs.requests import TxnRequest
 from pyconsul_agent.structs.txn import TxnCheckOp, TxnKVOp, TxnOp
 from pyconsul_agent.structs.versioned_fields import unsupported_field_error
 from pyconsul_agent.wire.external_checks import NOT_RUN_PREFIX, REPORTS_PREFIX, is_external
-
-T = TypeVar("T")
 
 UNATTENDED_TIMEOUT_S = 60.0
 """How long a check may go without a runner. This allows time for a failover, or for the only runner to restart."""
@@ -81,7 +78,7 @@ class UnattendedChecks:
         except RPCError as error:
             self._log.error("failed to update external checks", error=str(error))
 
-    def _update_start_times(self, start_times: dict[T, float], present_keys: Iterable[T]) -> dict[T, float]:
+    def _update_start_times[T](self, start_times: dict[T, float], present_keys: Iterable[T]) -> dict[T, float]:
         now = self._now()
         return {key: start_times.get(key, now) for key in present_keys}
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.aio.deadlines import Deadlines
 from pyconsul_agent.aio.pacing import WakeQueue, run_paced
@@ -35,8 +35,6 @@ This covers the restores that leave no restore index, because their leader runs 
 STORED_ROW_BYTES = 32
 BUILT_ROW_BYTES = 160
 """The memory of a reply for each row that it shares with the store, and for each name or joined row that it builds."""
-
-ReplyT = TypeVar("ReplyT", bound=QueryMeta)
 
 
 class QueryTimeLimits(Record):
@@ -166,7 +164,7 @@ class BlockingQueries:
         self._deadlines = Deadlines()
         self._wake_queue = WakeQueue()
 
-    def run(
+    def run[ReplyT: QueryMeta](
         self,
         options: QueryOptions,
         query: Callable[[WatchSet], ReplyT | Steps[ReplyT]],
@@ -188,7 +186,9 @@ class BlockingQueries:
             return self._read_once(query, keeps_index)
         return self._read_until_changed(options, query, found, keeps_index)
 
-    async def _read_once(self, query: Callable[[WatchSet], ReplyT | Steps[ReplyT]], keeps_index: bool) -> ReplyT:
+    async def _read_once[ReplyT: QueryMeta](
+        self, query: Callable[[WatchSet], ReplyT | Steps[ReplyT]], keeps_index: bool
+    ) -> ReplyT:
         index_min = 0 if keeps_index else restore_index(self._store)
         reply = query(WatchSet())
         if not isinstance(reply, QueryMeta):
@@ -196,7 +196,7 @@ class BlockingQueries:
             _reserve_rows(reply)
         return self.finish(reply, index_min)
 
-    async def _read_until_changed(
+    async def _read_until_changed[ReplyT: QueryMeta](
         self,
         options: QueryOptions,
         query: Callable[[WatchSet], ReplyT | Steps[ReplyT]],
@@ -303,7 +303,7 @@ class BlockingQueries:
         await self._consistency.verify_before_read(options)
         return can_block
 
-    async def _compute_in_slices(
+    async def _compute_in_slices[ReplyT: QueryMeta](
         self, steps: Steps[ReplyT], query: Callable[[WatchSet], ReplyT | Steps[ReplyT]], watch: WatchSet
     ) -> tuple[ReplyT, bool]:
         """Compute a reply in slices. Also return whether a commit touched its rows in the meantime."""
@@ -311,7 +311,9 @@ class BlockingQueries:
             reply = await self._compute_in_turn(steps, lambda: query(watch))
         return reply, any(changes.touches(watch) for changes in commits)
 
-    async def _compute_in_turn(self, steps: Steps[ReplyT], restart: Callable[[], ReplyT | Steps[ReplyT]]) -> ReplyT:
+    async def _compute_in_turn[ReplyT: QueryMeta](
+        self, steps: Steps[ReplyT], restart: Callable[[], ReplyT | Steps[ReplyT]]
+    ) -> ReplyT:
         """Run a large query when the request has its turn. Raises Retryable if a restore comes first."""
         reader = current_reader()
         if reader is None:
@@ -329,7 +331,7 @@ class BlockingQueries:
             reply = restart()
             return reply if isinstance(reply, QueryMeta) else await run_paced(reply)
 
-    def finish(self, reply: ReplyT, index_min: int = 0) -> ReplyT:
+    def finish[ReplyT: QueryMeta](self, reply: ReplyT, index_min: int = 0) -> ReplyT:
         """Fill in the metadata of a reply that is not shared yet: a positive index, and the leader's status."""
         is_leader = self._leadership.is_leader
         set_frozen_fields(

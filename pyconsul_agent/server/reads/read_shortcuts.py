@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.methods import may_get_key
@@ -33,8 +33,6 @@ from pyconsul_agent.wire.read_shortcuts import (
     is_plain_read,
     split_key_call,
 )
-
-ReplyT = TypeVar("ReplyT")
 
 SHORTCUT_METHODS = {KVS_GET.name: KVS_GET, **LIST_METHODS}
 
@@ -108,7 +106,7 @@ class ServerReads:
             return None
         return self._store.tables.kvs.rows.get(key) or max(1, self._store.index(kv.KVS, kv.TOMBSTONES))
 
-    def answer(self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
+    def answer[ReplyT](self, method: Method[Any, ReplyT], request: Any) -> ReplyT | RPCError | None:
         if method.name not in SHORTCUT_METHODS or request.require_consistent or not self._can_serve(request):
             return None
         reply: ReplyT | RPCError | None = self._dispatcher.read_now(method.name, request)

@@ -13,7 +13,7 @@ import types
 import typing
 from collections.abc import Callable, Mapping
 from functools import cache, partial
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import fields, is_record
@@ -23,8 +23,6 @@ from pyconsul_agent.structs.checks import IGNORED_CHECK_KEYS, CheckType, Expecta
 from pyconsul_agent.structs.health import HealthCheckDefinition
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import fit_duration, fit_integer, from_base64, parse_duration, quote
-
-T = TypeVar("T")
 
 DEPTH_MAX = 100
 NUMBER_DIGITS_MAX = 308
@@ -239,7 +237,7 @@ class SyntaxErrorFinder:
 # --- into structs ---------------------------------------------------------------------------------------------
 
 
-def decode(target_type: type[T], value: Any, *, lenient: bool = False, snake: bool = True) -> T:
+def decode[T](target_type: type[T], value: Any, *, lenient: bool = False, snake: bool = True) -> T:
     """Convert a parsed value to the struct `target_type`. Without `snake`, accept only Go names, as transactions do.
 
     Raises ValueError with Go's message.

@@ -15,7 +15,7 @@ import types
 import typing
 from collections.abc import Callable, Collection, Mapping
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from pyconsul_agent.primitives.record import Record, fields, is_record
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
@@ -24,8 +24,6 @@ from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Ex
 from pyconsul_agent.wire.go.gojson_reader import decode_untyped
 from pyconsul_agent.wire.go.gotime import parse_time
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
-
-T = TypeVar("T")
 
 DEPTH_MAX = 100
 INTEGER_MAX = (1 << 63) - 1
@@ -43,7 +41,7 @@ class DecodeResult:
         self.errors: list[str] = []
 
 
-def decode(target_type: type[T], value: object) -> tuple[T, list[str]]:
+def decode[T](target_type: type[T], value: object) -> tuple[T, list[str]]:
     """Build a struct from plain JSON values. Return it with the keys that were not used.
 
     Raises ValueError with Consul's message.
@@ -59,7 +57,7 @@ def decode(target_type: type[T], value: object) -> tuple[T, list[str]]:
     return cast(T, result), outcome.unused
 
 
-def decode_file(target_type: type[T], value: object, path: str, outcome: DecodeResult) -> T:
+def decode_file[T](target_type: type[T], value: object, path: str, outcome: DecodeResult) -> T:
     """Build a struct from the block at `path` in a configuration file, recording problems in `outcome`."""
     try:
         return cast(T, _Decoder(outcome, _STRICT_RULES).struct(target_type, value, path, 0))

@@ -26,7 +26,6 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from pyconsul_agent.env.shortcuts import ENV_VAR
 from tests.support.processes import HTTP_PORT, ROOT, TICKS, AgentProcess, words_of
@@ -41,8 +40,6 @@ PER_TXN = 64
 DIALS_AT_ONCE = 100
 DNS_PAUSE_S, DNS_REPLY_S, DNS_GIVE_UP_S = 0.001, 0.5, 10.0
 """When polling DNS for a change: the pause between queries, and the timeouts for one reply and for the change."""
-
-T = TypeVar("T")
 
 
 def count(text: str) -> int:
@@ -139,7 +136,7 @@ def first_line(*command: str) -> str:
     return done.stdout.partition("\n")[0]
 
 
-def side_by_side(found: Sequence[Make], prepare: Callable[[Make], T]) -> dict[str, T]:
+def side_by_side[T](found: Sequence[Make], prepare: Callable[[Make], T]) -> dict[str, T]:
     """Run `prepare` for all implementations concurrently, and return the results by label."""
     with ThreadPoolExecutor(len(found)) as threads:
         return dict(zip((make.label for make in found), threads.map(prepare, found), strict=True))

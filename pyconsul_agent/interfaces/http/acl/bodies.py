@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TypeVar
-
 from pyconsul_agent.interfaces.http.server.message import Request, bad_request
 from pyconsul_agent.wire.go.gojson_reader import decode, parse
-
-FormT = TypeVar("FormT")
 
 ENTERPRISE_ERROR = "Namespaces are a Consul Enterprise feature"
 
 
-def decode_acl_body(
+def decode_acl_body[FormT](
     request: Request,
     body_type: type[FormT],
     title: str,

@@ -7,15 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from pyconsul_agent.budget.cache_budget import CacheBudget
 from pyconsul_agent.budget.read_cache import ReadCache
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, count_rows
 from pyconsul_agent.wire.encoded_list import EncodedList, Rows
 from pyconsul_agent.wire.go import gojson
-
-T = TypeVar("T")
 
 LIST_MEMORY_FACTOR = 5
 """The measured memory of a list and of the rows that it keeps alive, for each byte of its JSON."""
@@ -57,7 +55,7 @@ class RenderedLists:
             self._cache.put(key, encoded_list, LIST_MEMORY_FACTOR * encoded_list.size)
         yield b"]"
 
-    def summary(self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:
+    def summary[T](self, key: Hashable, summarize: Callable[..., Steps[T]], *lists: Sequence[Any]) -> Steps[T]:
         """Return the result of the pure function `summarize(*lists)`, which the caller must not modify."""
         key = key, summarize
         cached_entry: tuple[object, T] | None = self._cache.get(key)

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 
 from pyconsul_agent.ops.monitoring.problems.check_history import CheckHistory, is_unchecked
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
@@ -54,7 +54,6 @@ from pyconsul_agent.structs.system import SystemMetadataEntry
 if TYPE_CHECKING:
     from pyconsul_agent.structs.enrollment import Machine
 
-LossT = TypeVar("LossT", MissingService, AbsentMachine)
 
 UNSTORED_RETENTION_S = 60.0
 """How long a follower waits for the leader to store a loss. After that, the leader has decided that it is none."""
@@ -84,7 +83,7 @@ class PresencePeriod(Record):
     """The output of the failed check that led to these restarts, until a run has a result of its own."""
 
 
-class LossTable(Generic[LossT]):
+class LossTable[LossT: (MissingService, AbsentMachine)]:
     """A table of losses, together with the losses that this server has seen and the leader has not stored yet."""
 
     def __init__(self, table: MetadataTable[LossT], store: Store) -> None:

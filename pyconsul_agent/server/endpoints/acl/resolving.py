@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TypeVar
 
 from pyconsul_agent.acl.access import evaluate_permission
 from pyconsul_agent.acl.resolved import ResolvedToken
@@ -25,8 +24,6 @@ from pyconsul_agent.structs.acl_requests import (
     RemoteACLAuthorizationRequest,
 )
 from pyconsul_agent.structs.requests import DCSpecificRequest
-
-RowT = TypeVar("RowT", bound=ACLPolicy | ACLRole)
 
 
 class TokenResolution(StoreService):
@@ -86,7 +83,7 @@ class TokenResolution(StoreService):
         return self._replication_status()
 
 
-def _with_fetched(
+def _with_fetched[RowT: ACLPolicy | ACLRole](
     stored_rows: Sequence[RowT], requested_ids: Iterable[str] | None, fetched_rows: Mapping[str, RowT]
 ) -> list[RowT]:
     """Add the caller's requested rows that were fetched from the primary but have not been replicated here."""

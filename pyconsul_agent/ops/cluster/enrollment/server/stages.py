@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Callable
-from typing import TypeVar
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
@@ -15,7 +14,6 @@ from pyconsul_agent.ops.cluster.enrollment.machine.grants import SECRET_BYTES
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.enrollment import CLIENT, CONSUL, DROP, HTTPS, SERVER, SHUT, SPREAD, SWITCH, Machine, Trust
 
-T = TypeVar("T")
 RandomBytes = Callable[[int], bytes]
 
 LEFTOVER_KEYS_MAX = 16
@@ -131,7 +129,7 @@ def next_stage(trust: Trust, now: int, token_bytes: RandomBytes) -> Trust:
     return replace(trust, leaving=(), stage="", removal="")
 
 
-def _newest_first(items: tuple[T, ...]) -> tuple[T, ...]:
+def _newest_first[T](items: tuple[T, ...]) -> tuple[T, ...]:
     return items[-1], *items[:-1]
 
 
