@@ -193,7 +193,9 @@ async def test_handovers_fail_no_busy_consistent_reader(tmp_path):
 
     async def until_all_have_read():
         before = list(read_counts)
-        await eventually(lambda: all(map(operator.gt, read_counts, before)), what="a response for every reader")
+        await eventually(
+            lambda: all(map(operator.gt, read_counts, before, strict=True)), what="a response for every reader"
+        )
 
     with claimed_net(worker_ip("127.0.78")) as subnet, closing(RealMachines(OURS, subnet, tmp_path / "a")) as machines:
         scenario = Scenario(machines.site, pause_s=0, burst_pause_s=0)

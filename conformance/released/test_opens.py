@@ -116,7 +116,7 @@ def holds(now: Any, then: Any) -> bool:
     if isinstance(then, dict):
         return isinstance(now, dict) and all(name in now and holds(now[name], value) for name, value in then.items())
     if isinstance(then, list):
-        return isinstance(now, list) and len(now) == len(then) and all(map(holds, now, then))
+        return isinstance(now, list) and len(now) == len(then) and all(map(holds, now, then, strict=True))
     if isinstance(now, float) and isinstance(then, float):  # releases showed a split's weight with more digits
         return math.isclose(now, then, rel_tol=FLOAT32_EPSILON)
     return bool(now == then)

@@ -70,7 +70,7 @@ def check_response(bench: Bench, path: str, recording: dict[str, Any]) -> None:
 def without_later_fields(ours: Any, recorded: Any) -> Any:
     """Remove the LATER_FIELDS that the recording lacks, at any depth."""
     if isinstance(ours, list) and isinstance(recorded, list) and len(ours) == len(recorded):
-        return list(map(without_later_fields, ours, recorded))
+        return list(map(without_later_fields, ours, recorded, strict=True))
     if isinstance(ours, dict) and isinstance(recorded, dict):
         return {
             name: without_later_fields(value, recorded.get(name))

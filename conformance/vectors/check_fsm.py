@@ -133,7 +133,7 @@ def is_same_json(ours: Any, theirs: Any) -> bool:
             is_same_json(ours.get(key), value) for key, value in theirs.items() if key not in ("Definition",)
         )
     if isinstance(theirs, list):
-        return len(ours or ()) == len(theirs) and all(map(is_same_json, ours or (), theirs))
+        return len(ours or ()) == len(theirs) and all(map(is_same_json, ours or (), theirs, strict=True))
     if isinstance(ours, bytes):
         return theirs is None or ours.decode() == theirs or isinstance(theirs, str)
     return ours == theirs or (not ours and not theirs)

@@ -51,7 +51,7 @@ class Aggregate(MutableRecord):
         self.lowest, self.highest = lowest, highest
         self.count += len(values)
         self.total = sum(values, self.total)
-        self.squares = sum(map(mul, values, values), self.squares)
+        self.squares = sum(map(mul, values, values, strict=True), self.squares)
 
     @property
     def mean(self) -> float:

@@ -51,7 +51,7 @@ class Group:
         disks = [copy_credentials(site, node) for node in self.running]
         self.retired_disks.append(self.draw.choice(disks))
         self.running, self.spare = self.spare, self.running
-        replacing = asyncio.gather(*map(self._replace, self.spare, self.running))
+        replacing = asyncio.gather(*map(self._replace, self.spare, self.running, strict=True))
         await asyncio.sleep(self.draw.uniform(0, 3))
         if fault == "leader crashes":
             leader.kill(power_loss=True)
