@@ -174,7 +174,7 @@ def _secure_chain(snapshot: ProxySnapshot, destination: Destination, chain: Docu
     """
     chain["transport_socket"] = tls.inbound_socket(snapshot, destination)
     filters = chain.setdefault("filters", [])
-    last_filter_config = filters[-1].get("typed_config", {}) if filters else {}
+    last_filter_config: Document = filters[-1].get("typed_config", {}) if filters else {}
     if (
         destination.protocol not in HTTP_PROTOCOLS
         or last_filter_config.get("@type") != TYPE_PREFIX + elements.HTTP_CONNECTION_MANAGER
