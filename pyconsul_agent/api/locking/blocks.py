@@ -16,10 +16,7 @@ from contextlib import ExitStack
 from types import FrameType
 from typing import Any
 
-from pyconsul_agent.api.locking.clauses import unsafe_jump_offsets
-
 _ENTER_METHODS = {"__enter__", "enter_context", "__aenter__", "enter_async_context"}
-_SUSPENDABLE_FLAGS = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 _ASYNC_GEN_AWAITABLES = {"async_generator_asend", "async_generator_athrow", "anext_awaitable"}
 """Type names of the awaitables that advance an async generator. They do not expose the generator as an attribute."""
 
@@ -32,8 +29,7 @@ def frame_of_block(caller: FrameType | None) -> FrameType | None:
     """
     block_frame = None
     for frame in walk_stack(caller):
-        # Python 3.14 and later use LOAD_SPECIAL.
-        if _opcode_name(frame) == "BEFORE_WITH" or _opcode_name(frame, -1) == "LOAD_SPECIAL":
+        if _previous_opcode_name(frame) == "LOAD_SPECIAL":  # a `with` statement is calling `__enter__`
             block_frame = frame
         if frame.f_code is ExitStack.enter_context.__code__:
             owner = _owner_frame(frame.f_locals["self"], frame.f_back)
@@ -78,28 +74,8 @@ def walk_stack(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def can_suspend(frame: FrameType) -> bool:
-    """Return whether the frame belongs to a generator or coroutine."""
-    return bool(frame.f_code.co_flags & _SUSPENDABLE_FLAGS)
-
-
-def is_at_checkpoint(frame: FrameType) -> bool:
-    """Return whether an exception sent from another thread would be raised before this frame continues.
-
-    CPython checks for such exceptions at calls, function starts and jumps. After an operator or a `for` that released
-    the GIL, more instructions run before the next check.
-    """
-    return any(word in _opcode_name(frame) for word in ("CALL", "RESUME", "JUMP"))
-
-
-def may_skip_a_handler(frame: FrameType) -> bool:
-    """Return whether an exception from another thread could miss a `finally`, `except` or `__exit__` of this frame."""
-    unsafe_offsets = unsafe_jump_offsets(frame.f_code)
-    return bool(unsafe_offsets) and (frame.f_lasti in unsafe_offsets or not is_at_checkpoint(frame))
-
-
-def _opcode_name(frame: FrameType, offset: int = 0) -> str:
-    return dis.opname[frame.f_code.co_code[max(frame.f_lasti + 2 * offset, 0)]]
+def _previous_opcode_name(frame: FrameType) -> str:
+    return dis.opname[frame.f_code.co_code[max(frame.f_lasti - 2, 0)]]
 
 
 def _is_context_manager(frame: FrameType) -> bool:

@@ -106,18 +106,3 @@ def fallible_offsets(code: CodeType) -> frozenset[int]:
         and not item.opname.startswith("CALL_INTRINSIC")
         and item.positions not in exit_positions
     )
-
-
-@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
-def unsafe_jump_offsets(code: CodeType) -> frozenset[int]:
-    """Return the backward jumps at which Python 3.11 would give an exception from another thread to the wrong handler.
-
-    It raises the exception after the jump, and looks up the handler at the instruction before the jump's target. If a
-    loop is the first thing in a `try`, that instruction is outside of the `try`.
-    """
-    bytecode = _Bytecode(code)
-    return frozenset(
-        jump.offset
-        for jump in bytecode.instructions
-        if "JUMP_BACKWARD" in jump.opname and bytecode.handler(jump.argval - 2) != bytecode.handler(jump.argval)
-    )

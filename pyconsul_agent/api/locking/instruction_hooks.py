@@ -1,4 +1,4 @@
-"""Calls a hook before each instruction of chosen functions, in the thread that runs them. Needs Python 3.12.
+"""Calls a hook before each instruction of chosen functions, in the thread that runs them.
 
 `sys.monitoring` has one callback for the whole process, and few tool IDs. So all hooks share one ID, and only while
 there is a hook. Code runs at full speed at all other times.
@@ -11,15 +11,12 @@ import sys
 import threading
 from collections.abc import Callable, Collection
 from types import CodeType, FrameType
-from typing import Any
 
 Hook = Callable[[FrameType, int], None]
 """Receives a frame, and the offset of its next instruction. That instruction fails with what the hook raises."""
 
 TOOL_IDS = (4, 3, 5, 2)
 """In order of preference. Python leaves 3 and 4 unassigned, and debuggers and coverage tools use 0 and 1."""
-_MONITORING: Any = getattr(sys, "monitoring", None)
-IS_AVAILABLE = _MONITORING is not None
 
 
 class InstructionHooks:
@@ -41,17 +38,18 @@ class InstructionHooks:
         with self._lock:
             if self._tool_id is None and not (codes and self._claim_tool_id()):
                 return not codes
+            assert self._tool_id is not None
             old_codes = self._codes_by_identity()
             others = {other: used for other, used in self._codes_by_hook.items() if other != hook}
             self._codes_by_hook = {**others, hook: codes} if codes else others
             new_codes = self._codes_by_identity()
             for identity in old_codes.keys() - new_codes.keys():
-                _MONITORING.set_local_events(self._tool_id, old_codes[identity], 0)
+                sys.monitoring.set_local_events(self._tool_id, old_codes[identity], 0)
             for identity in new_codes.keys() - old_codes.keys():
-                _MONITORING.set_local_events(self._tool_id, new_codes[identity], _MONITORING.events.INSTRUCTION)
+                sys.monitoring.set_local_events(self._tool_id, new_codes[identity], sys.monitoring.events.INSTRUCTION)
             if not self._codes_by_hook:
-                _MONITORING.register_callback(self._tool_id, _MONITORING.events.INSTRUCTION, None)
-                _MONITORING.free_tool_id(self._tool_id)
+                sys.monitoring.register_callback(self._tool_id, sys.monitoring.events.INSTRUCTION, None)
+                sys.monitoring.free_tool_id(self._tool_id)
                 self._tool_id = None
         return True
 
@@ -60,11 +58,11 @@ class InstructionHooks:
         return {id(code): code for codes in self._codes_by_hook.values() for code in codes}
 
     def _claim_tool_id(self) -> bool:
-        self._tool_id = next((tool_id for tool_id in TOOL_IDS if _MONITORING.get_tool(tool_id) is None), None)
+        self._tool_id = next((tool_id for tool_id in TOOL_IDS if sys.monitoring.get_tool(tool_id) is None), None)
         if self._tool_id is None:
             return False
-        _MONITORING.use_tool_id(self._tool_id, "pyconsul")
-        _MONITORING.register_callback(self._tool_id, _MONITORING.events.INSTRUCTION, self._call_hooks)
+        sys.monitoring.use_tool_id(self._tool_id, "pyconsul")
+        sys.monitoring.register_callback(self._tool_id, sys.monitoring.events.INSTRUCTION, self._call_hooks)
         return True
 
     def _call_hooks(self, code: CodeType, offset: int) -> None:

@@ -2,9 +2,8 @@
 
 The `blocks` module finds the task or thread that is running the block.
 
-A thread raises the exception itself, in a hook that is set only once the lock is lost. Python 3.11 has no such hooks,
-so there the exception is sent from another thread. That cannot be the only mechanism: Python 3.13 and later raise a
-sent exception where no handler may cover it, so that it would skip `finally` and `__exit__`.
+A thread raises the exception itself, in a hook that is set only once the lock is lost. An exception sent from another
+thread could be raised where no handler covers it, and so skip `finally` and `__exit__`.
 """
 
 from __future__ import annotations
@@ -12,20 +11,16 @@ from __future__ import annotations
 import asyncio
 import sys
 import threading
-import traceback
-from abc import ABC, abstractmethod
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from types import CodeType, FrameType
 from typing import Any
 
 from pyconsul_agent.api.errors import LockLost
-from pyconsul_agent.api.locking import blocks, instruction_hooks
+from pyconsul_agent.api.locking import blocks
 from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets
 from pyconsul_agent.api.locking.instruction_hooks import INSTRUCTION_HOOKS
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.env.gc_pause import pause_gc
 
 TICK_S = 0.1
 """How often to check the clock, and whether an interrupted block is still running.
@@ -55,7 +50,7 @@ class LockInterrupt(BaseException):
 
 
 def uninterrupted[F: Callable[..., Any]](function: F) -> F:
-    """Mark a cleanup function, so that no interrupt is sent to a thread while it is running the function."""
+    """Mark a cleanup function, so that a thread is not interrupted while it is running the function."""
     _UNINTERRUPTIBLE_CODE.add(function.__code__)
     return function
 
@@ -94,11 +89,12 @@ class TaskBlock:
         )
 
 
-class ThreadBlock(ABC):
+class ThreadBlock:
     """The body of a `with` statement, which is interrupted by raising an exception in its thread.
 
-    A finalizer or a bare `except` can swallow the exception. The interrupt is therefore repeated until the block exits,
-    except while the thread is cleaning up.
+    The thread raises it before its next call, or other instruction that might fail anyway. A finalizer or a bare
+    `except` can swallow the exception. The interrupt is therefore repeated until the block exits, except while the
+    thread is cleaning up.
     """
 
     def __init__(self, caller: FrameType | None, key: str) -> None:
@@ -110,29 +106,49 @@ class ThreadBlock(ABC):
         self._deferred_polls = 0
         self._exception_class: type[LockInterrupt] | None = None
         """The exception class for this block. Each block has its own, which nested blocks let propagate."""
-        self._last_interrupt: deque[LockInterrupt] = deque(maxlen=1)
-        """The most recent interrupt, kept until its traceback shows where it was raised."""
+        self._has_warned = False
 
     def stop(self) -> float:
         """Interrupt the thread running the block, if that is safe. Returns the seconds to wait before trying again."""
         with self._transition_lock:
             if self._frame is None:
                 return TICK_S
-            self._exception_class = self._exception_class or _interrupt_class(self._last_interrupt)
-            return self._interrupt(self._frame, self._exception_class)
+            self._exception_class = self._exception_class or _interrupt_class()
+            return self._set_hook(self._frame)
 
     def leave(self, kind: type[BaseException] | None) -> bool:
-        """Stop interrupting, and return whether the block is exiting because of its own interrupt.
-
-        A pending interrupt is raised here.
-        """
+        """Stop interrupting, and return whether the block is exiting because of its own interrupt."""
         with self._transition_lock:
             self._frame = None
+        if self._exception_class is not None:
+            INSTRUCTION_HOOKS.set(self._raise_if_safe, ())
         return kind is not None and kind is self._exception_class
 
-    @abstractmethod
-    def _interrupt(self, block: FrameType, kind: type[LockInterrupt]) -> float:
-        """Arrange for `kind` to be raised in the block. Returns the seconds to wait before trying again."""
+    def _set_hook(self, block: FrameType) -> float:
+        """Hook into the functions that the block is running. Returns the seconds to wait before trying again."""
+        thread_id, frames = _find_block_thread(block)
+        is_deferred = False
+        if not frames or self._is_cleaning_up(frames, sys._current_exceptions().get(thread_id)):
+            frames = [block]  # a hook would only slow the clean-up down
+        else:
+            is_deferred = self._defer_for_fragile_code(frames)
+        # The standard library's waits return to their caller. Ours may be loops, such as the wait for another lock.
+        has_waited = self._deferred_polls >= DEFERRED_POLLS_MAX
+        spared_packages = FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES
+        codes = [frame.f_code for frame in frames if _frame_package(frame) not in spared_packages]
+        if not INSTRUCTION_HOOKS.set(self._raise_if_safe, codes) and not self._has_warned:
+            self._has_warned = True
+            LOG.warning("the block of the lost lock %s keeps running: other tools use all of sys.monitoring", self._key)
+        return QUICK_RETRY_S if is_deferred else TICK_S
+
+    def _raise_if_safe(self, frame: FrameType, offset: int) -> None:
+        """Raise the interrupt if `frame` is inside the block. Every thread that runs the same code calls this."""
+        block = self._frame
+        if block is None or self._exception_class is None:
+            return
+        frames = _stack_up_to(block, frame)
+        if frames and offset in fallible_offsets(frame.f_code) and not self._is_cleaning_up(frames, sys.exception()):
+            raise self._exception_class
 
     def _is_cleaning_up(self, frames: list[FrameType], error: BaseException | None) -> bool:
         """Return whether a thread is in `finally`, `__exit__` or other cleanup code, or is handling an interrupt.
@@ -155,131 +171,14 @@ class ThreadBlock(ABC):
         return True
 
 
-class _HookedBlock(ThreadBlock):
-    """A block whose thread raises the interrupt before its next call, or other instruction that might fail anyway."""
-
-    _has_warned = False
-
-    def leave(self, kind: type[BaseException] | None) -> bool:
-        is_stopped = super().leave(kind)
-        if self._exception_class is not None:
-            INSTRUCTION_HOOKS.set(self._raise_if_safe, ())
-        return is_stopped
-
-    def _interrupt(self, block: FrameType, kind: type[LockInterrupt]) -> float:
-        thread_id, frames = _find_block_thread(block)
-        is_deferred = False
-        if not frames or self._is_cleaning_up(frames, _handled_exception(thread_id)):
-            frames = [block]  # a hook would only slow the clean-up down
-        else:
-            is_deferred = self._defer_for_fragile_code(frames)
-        # The standard library's waits return to their caller. Ours may be loops, such as the wait for another lock.
-        has_waited = self._deferred_polls >= DEFERRED_POLLS_MAX
-        spared_packages = FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES
-        codes = [frame.f_code for frame in frames if _frame_package(frame) not in spared_packages]
-        if not INSTRUCTION_HOOKS.set(self._raise_if_safe, codes) and not self._has_warned:
-            self._has_warned = True
-            LOG.warning("the block of the lost lock %s keeps running: other tools use all of sys.monitoring", self._key)
-        return QUICK_RETRY_S if is_deferred else TICK_S
-
-    def _raise_if_safe(self, frame: FrameType, offset: int) -> None:
-        """Raise the interrupt if `frame` is inside the block. Every thread that runs the same code calls this."""
-        block = self._frame
-        if block is None or self._exception_class is None:
-            return
-        frames = _stack_up_to(block, frame)
-        if frames and offset in fallible_offsets(frame.f_code) and not self._is_cleaning_up(frames, sys.exception()):
-            raise self._exception_class
-
-
-class _SignaledBlock(ThreadBlock):
-    """A block on Python 3.11, whose interrupt is sent from another thread."""
-
-    def stop(self) -> float:
-        self._complete_exit()
-        return super().stop()
-
-    def leave(self, kind: type[BaseException] | None) -> bool:
-        is_stopped = super().leave(kind)
-        self._complete_exit()
-        return is_stopped
-
-    def _interrupt(self, block: FrameType, kind: type[LockInterrupt]) -> float:
-        send = _sender()
-        thread_id, frames = _find_block_thread(block)
-        position = (frames[0], frames[0].f_lasti) if frames else None
-        if not frames or self._is_cleaning_up(frames, _handled_exception(thread_id)):
-            return TICK_S
-        if blocks.can_suspend(block) and not blocks.is_at_checkpoint(frames[0]):
-            return TICK_S  # it might yield first
-        if blocks.may_skip_a_handler(frames[0]) or self._defer_for_fragile_code(frames):
-            return QUICK_RETRY_S
-        if _thread_position(thread_id) != position or self._is_interrupt_delivered():
-            # The thread ran while we were inspecting it.
-            return QUICK_RETRY_S
-        send(thread_id, kind)
-        return TICK_S
-
-    def _is_interrupt_delivered(self) -> bool:
-        return bool(self._last_interrupt) and self._last_interrupt[0].__traceback__ is not None
-
-    def _complete_exit(self) -> None:
-        """Call `__exit__` again if an interrupt hit it before its first statement, where no `try` can catch it.
-
-        This happens when a block ends with something other than a call that releases the GIL, such as a NumPy operator.
-        """
-        with self._transition_lock:
-            if not self._is_interrupt_delivered():
-                return
-            *_, (frame, line) = traceback.walk_tb(self._last_interrupt.pop().__traceback__)
-        code = frame.f_code
-        if code in _UNINTERRUPTIBLE_CODE and (code.co_name, code.co_firstlineno) == ("__exit__", line):
-            with suppress(LockLost):
-                frame.f_locals["self"].__exit__(None, None, None)
-
-
-def thread_block(caller: FrameType | None, key: str) -> ThreadBlock:
-    """Return the block that `caller` is entering, with the kind of interrupt that is safe on this Python."""
-    kind = _HookedBlock if instruction_hooks.IS_AVAILABLE else _SignaledBlock
-    return kind(caller, key)
-
-
-def _interrupt_class(raised_interrupts: deque[LockInterrupt]) -> type[LockInterrupt]:
+def _interrupt_class() -> type[LockInterrupt]:
     class Interrupt(LockInterrupt):
         @uninterrupted
         def __init__(self) -> None:
             super().__init__("the lock protecting this block was lost")
-            raised_interrupts.append(self)
 
     Interrupt.__name__ = Interrupt.__qualname__ = LockInterrupt.__name__
     return Interrupt
-
-
-class _Sent(Exception):
-    """What the sender of an interrupt sends to itself."""
-
-
-def _sender() -> Callable[[int, type[BaseException]], object]:
-    """Return a function that raises an exception in another thread.
-
-    Call this before inspecting the thread. Otherwise the import could let the thread advance between the inspection and
-    the interrupt.
-    """
-    import ctypes
-
-    set_exception = ctypes.pythonapi.PyThreadState_SetAsyncExc
-
-    def send(thread_id: int, kind: type[BaseException]) -> None:
-        # Sending sets a flag for the whole interpreter. While it is set, each thread under a debugger or coverage spins
-        # at its next call. The target may be waiting for one of them, and would then never take its exception. Taking
-        # an exception here clears the flag, and the target sets it again when it runs.
-        try:
-            set_exception(ctypes.c_ulong(thread_id), ctypes.py_object(kind))
-            set_exception(ctypes.c_ulong(threading.get_ident()), ctypes.py_object(_Sent))
-        except _Sent:
-            return
-
-    return send
 
 
 def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
@@ -287,7 +186,7 @@ def _find_block_thread(block: FrameType) -> tuple[int, list[FrameType]]:
 
     The stack is empty if no thread is running the frame.
     """
-    for thread_id, innermost in _call_with_gc_paused(sys._current_frames).items():
+    for thread_id, innermost in sys._current_frames().items():
         if frames := _stack_up_to(block, innermost):
             return thread_id, frames
     return 0, []
@@ -299,23 +198,12 @@ def _stack_up_to(block: FrameType, innermost: FrameType) -> list[FrameType]:
     return frames[: frames.index(block) + 1] if block in frames else []
 
 
-def _thread_position(thread_id: int) -> tuple[FrameType, int] | None:
-    frame = _call_with_gc_paused(sys._current_frames).get(thread_id)
-    return None if frame is None else (frame, frame.f_lasti)
-
-
 def _is_cleanup_function(code: CodeType) -> bool:
     return code.co_name in ("__del__", "__exit__") or code in _UNINTERRUPTIBLE_CODE
 
 
 def _is_in_finally(frame: FrameType) -> bool:
     return frame.f_lasti in finally_offsets(frame.f_code)
-
-
-def _handled_exception(thread_id: int) -> BaseException | None:
-    handled = _call_with_gc_paused(sys._current_exceptions).get(thread_id)
-    error: BaseException | None = handled[1] if isinstance(handled, tuple) else handled  # a tuple on Python 3.11
-    return error
 
 
 def _stems_from_interrupt(error: BaseException | None) -> bool:
@@ -325,12 +213,6 @@ def _stems_from_interrupt(error: BaseException | None) -> bool:
             break
         error = error.__context__
     return isinstance(error, LockInterrupt)
-
-
-def _call_with_gc_paused(function: Callable[[], dict[int, Any]]) -> dict[int, Any]:
-    """Call `function` with garbage collection disabled: a collection can deadlock Python 3.11 (issue 106883)."""
-    with pause_gc():
-        return function()
 
 
 def _is_in_fragile_code(frames: list[FrameType]) -> bool:

@@ -18,14 +18,7 @@ from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, 
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.locking.holds import RELEASE_TIMEOUT_S, Hold
-from pyconsul_agent.api.locking.interrupts import (
-    TICK_S,
-    LockInterrupt,
-    TaskBlock,
-    ThreadBlock,
-    thread_block,
-    uninterrupted,
-)
+from pyconsul_agent.api.locking.interrupts import TICK_S, TaskBlock, ThreadBlock, uninterrupted
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import retry_if_interrupted, shielded
 from pyconsul_agent.api.termination import AT_SIGTERM
@@ -235,7 +228,7 @@ class BlockingLock(_LockBase):
         return run_blocking(self._wait_lost(timeout))
 
     def __enter__(self) -> Self:
-        self._start_holding(thread_block(sys._getframe().f_back, self.key) if self._interrupt else None)
+        self._start_holding(ThreadBlock(sys._getframe().f_back, self.key) if self._interrupt else None)
         AT_SIGTERM.enter(self, self._caller, lambda: self._hold)
         return self
 
@@ -245,10 +238,6 @@ class BlockingLock(_LockBase):
     ) -> None:
         try:
             is_stopped = self._leave_block(kind)
-        except LockInterrupt as late:  # the interrupt was already pending when the block ended
-            is_stopped = self._leave_block(type(late))
-            if not is_stopped:
-                raise
         finally:
             try:
                 loss_reason = self._release_once()

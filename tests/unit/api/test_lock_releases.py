@@ -1,7 +1,4 @@
-"""Locks come back quickly: after an outage, at SIGTERM, and with many waiters. Interrupts skip no handler.
-
-The programs here need only the standard library, so they also run on the newest Python of the machine.
-"""
+"""Locks come back quickly: after an outage, at SIGTERM, and with many waiters. Interrupts skip no handler."""
 
 import asyncio
 import signal
@@ -16,7 +13,6 @@ import pytest
 from pyconsul_agent import Consul, LockLost, NoLeader, sync
 from pyconsul_agent.api.locking import releases
 from pyconsul_agent.api.locking.contention import DELAY_S_MAX, ContentionBackoff
-from scripts.lib.host.environments import newest
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 ROOT = Path(__file__).resolve().parents[3]
@@ -120,16 +116,8 @@ def test_omitting_interrupt_interrupts_without_a_warning(arguments):
         assert getattr(Consul("127.0.0.1:1"), name)(*rest)._interrupt is True
 
 
-@pytest.fixture(params=["ours", "newest"])
-def python(request):
-    interpreter = sys.executable if request.param == "ours" else newest()
-    if not interpreter:
-        pytest.skip("this machine has no newer Python")
-    return interpreter
-
-
-def run(python, program, *arguments):
-    command = [python, "-B", "-c", program, *arguments]
+def run(program, *arguments):
+    command = [sys.executable, "-B", "-c", program, *arguments]
     return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=PATIENCE_S)
 
 
@@ -175,8 +163,8 @@ for work in (for_loop, loop_at_the_start_of_a_try):
 
 
 @pytest.mark.process
-def test_lost_lock_runs_handlers_and_raises_on_exit(consul, python):
-    done = run(python, LOOPS, consul.url)
+def test_lost_lock_runs_handlers_and_raises_on_exit(consul):
+    done = run(LOOPS, consul.url)
     assert done.stdout == "for_loop True []\nloop_at_the_start_of_a_try True []\n", done.stderr
 
 
@@ -215,13 +203,13 @@ def assert_released_at_sigterm(consul, done):
 
 
 @pytest.mark.process
-def test_sigterm_interrupts_block_and_releases_lock_before_exit(consul, python):
-    assert_released_at_sigterm(consul, run(python, TERMINATED, consul.url))
+def test_sigterm_interrupts_block_and_releases_lock_before_exit(consul):
+    assert_released_at_sigterm(consul, run(TERMINATED, consul.url))
 
 
 @pytest.mark.process
 def test_sigterm_cancels_task_and_releases_lock_before_exit(consul):
-    assert_released_at_sigterm(consul, run(sys.executable, TERMINATED_TASK, consul.url))
+    assert_released_at_sigterm(consul, run(TERMINATED_TASK, consul.url))
 
 
 REGISTERED = """
@@ -250,7 +238,7 @@ asyncio.run(main())
 @pytest.mark.parametrize("inner", ["election", "nothing"])
 @pytest.mark.parametrize("program", [REGISTERED, REGISTERED_TASK], ids=["blocking", "asyncio"])
 def test_sigterm_deregisters_service_before_exit(consul, program, inner):
-    done = run(sys.executable, program, consul.url, inner)
+    done = run(program, consul.url, inner)
     assert done.returncode == -signal.SIGTERM, done.stderr
     assert not consul.client.agent.services()
 

@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import functools
-import os
 import queue
 import sys
 import threading
@@ -14,12 +13,11 @@ import pytest
 
 from pyconsul_agent import LockLost
 from pyconsul_agent.api.locking import interrupts, locks
-from pyconsul_agent.api.locking.instruction_hooks import IS_AVAILABLE, TOOL_IDS
+from pyconsul_agent.api.locking.instruction_hooks import TOOL_IDS
 from pyconsul_agent.api.locking.interrupts import LockInterrupt, ThreadBlock
 from tests.support.waiting import wait_for
 
 PATIENCE_S = 60.0
-needs_hooks = pytest.mark.skipif(not IS_AVAILABLE, reason="Python 3.11 has no sys.monitoring")
 
 
 @pytest.fixture(autouse=True)
@@ -267,7 +265,6 @@ def test_only_the_threads_of_lost_locks_stop(consul):
     assert holders[3].exception() is None
 
 
-@needs_hooks
 def test_only_a_lost_lock_uses_monitoring_and_spares_other_tools(consul):
     def tools():
         return [sys.monitoring.get_tool(tool_id) for tool_id in TOOL_IDS]
@@ -357,29 +354,6 @@ def test_exit_stack_block_is_interrupted(consul):
         lose(take(stack)[0])
         work()
     assert consul.client.sessions.all() == []
-
-
-@pytest.mark.skipif(IS_AVAILABLE, reason="only Python 3.11 sends the interrupt from another thread")
-def test_interrupt_on_exit_still_releases_lock(consul, monkeypatch):
-    """The block's last instruction is a `for` that waits, after which Python goes straight into `__exit__`."""
-    reading, writing = os.pipe()
-    send, lock, open_fds = interrupts._sender(), consul.client.lock("job"), [writing]
-
-    def send_and_wake(thread, kind):
-        send(thread, kind)
-        if open_fds:
-            os.close(open_fds.pop())
-
-    def read_with_lock(pipe):
-        with lock:
-            lose(lock)
-            for _ in pipe:
-                pass
-
-    monkeypatch.setattr(interrupts, "_sender", lambda: send_and_wake)
-    with open(reading, "rb") as pipe, pytest.raises((LockInterrupt, LockLost)):
-        read_with_lock(pipe)
-    next(sessions for sessions in consul.client.watch(consul.client.sessions.all, timeout=PATIENCE_S) if not sessions)
 
 
 def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
