@@ -45,8 +45,6 @@ class Supervisor:
     `on_keeps_failing` is called after each failure of a task that keeps failing. If the work does not handle
     `EXPECTED_ERRORS` itself, `on_expected_error` logs them, and they do not count. Once `finishing` is set, the work
     gets one last run.
-
-    The work must not use `asyncio.TaskGroup`, whose failure looks like a cancellation (see `aio.timeouts`).
     """
 
     def __init__(

@@ -103,10 +103,7 @@ class TaskOwner:
 
 
 async def run_until_first_done(*coroutines: Coroutine[Any, Any, object]) -> None:
-    """Run the coroutines until one finishes, then cancel the others, wait for them, and raise its error, if any.
-
-    Use this instead of a TaskGroup if the caller continues afterwards. See `aio.timeouts`.
-    """
+    """Run the coroutines until one finishes, then cancel the others, wait for them, and raise its error, if any."""
     tasks = [asyncio.get_running_loop().create_task(coroutine) for coroutine in coroutines]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
