@@ -10,9 +10,7 @@ import asyncio
 import contextlib
 import errno
 import os
-import shutil
 import subprocess
-import sys
 import weakref
 from collections.abc import Callable, Sequence
 
@@ -33,8 +31,6 @@ It limits reading to 20 MiB/s, so that a child that writes endlessly cannot mono
 STDERR_BYTES_MAX = 1024
 POLL_INTERVAL_S = 0.02
 """The interval at which a child is polled when pidfd is unavailable."""
-POPEN_KEEPS_GIL = sys.version_info < (3, 11, 5)
-"""Whether no other thread runs while `Popen` waits for its child to load the program."""
 KILL_WAIT_S = 0.5
 """How long killed processes get to end. SIGKILL has no effect on one that waits in state D, or runs as another user."""
 
@@ -254,9 +250,6 @@ class RealProcess:
         if not IS_UNIX:
             raise OSError(errno.ENOTSUP, needs_unix_message("running a program"))
         check_room()
-        if POPEN_KEEPS_GIL:
-            # If the program is on a mount that hangs, wait for it here, where `stall_watch` can run and report it.
-            shutil.which(arguments[0], path=os.pathsep.join(os.get_exec_path(environment)))
         if not separate_errors:
             return await self._run(arguments, timeout_s, output_bytes_max, environment, stdin, on_output, on_kill)
         with contextlib.closing(_StderrCapture()) as errors:
@@ -276,7 +269,6 @@ class RealProcess:
         on_kill: KillCallback | None,
         stderr: int = subprocess.STDOUT,
     ) -> ProcessResult:
-        # Create the pipe here: in Python 3.11.2, `Popen` leaks the descriptors it has opened if it runs out of them.
         read_fd, write_fd = os.pipe()
         try:
             popen = subprocess.Popen(  # noqa: S603 - the caller vets the command; returns once it has started

@@ -13,7 +13,7 @@ Login(user='bob', password=<hidden>)
 
 from __future__ import annotations
 
-import sys
+import annotationlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, dataclass_transform
 
@@ -24,9 +24,6 @@ if TYPE_CHECKING:  # the same call, whose keywords mypy checks against the field
     from dataclasses import replace
 else:
     from msgspec.structs import replace
-
-if sys.version_info >= (3, 14):
-    import annotationlib
 
 __all__ = ["Field", "MutableRecord", "Record", "asdict", "field", "fields", "is_record", "replace", "set_frozen_fields"]
 
@@ -64,10 +61,9 @@ def field(
 def _annotations_of(body: dict[str, Any]) -> Mapping[str, Any]:
     """Return the annotations in the namespace of a class that is being defined.
 
-    From Python 3.14 on, the namespace has a function that computes them, unless the class's module imports
-    `annotations` from `__future__`.
+    The namespace has a function that computes them, unless the class's module imports `annotations` from `__future__`.
     """
-    if sys.version_info >= (3, 14) and "__annotations__" not in body:
+    if "__annotations__" not in body:
         annotate = annotationlib.get_annotate_from_class_namespace(body)
         if annotate is not None:
             return annotationlib.call_annotate_function(annotate, annotationlib.Format.FORWARDREF)

@@ -13,8 +13,6 @@ from pyconsul_agent.tls.names import ClientContext
 
 CHECK_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:HIGH:3DES:!aNULL:!PSK:!SRP"
 """The TLS 1.2 cipher suites of checks, which include Go's. Python's default depends on how it was built."""
-OP_LEGACY_SERVER_CONNECT = 0x4
-"""OpenSSL's option to accept servers that lack RFC 5746. Python names it only from version 3.12."""
 
 
 def verify_as_go(context: ssl.SSLContext) -> None:
@@ -52,7 +50,7 @@ def accept_older_servers(context: ssl.SSLContext, *, verify: bool) -> None:
     """Accept the cipher suites and keys that Consul's checks accept, whatever the defaults of Python and OpenSSL."""
     # Like Go, level 1 accepts RSA keys of 1,024 bits, and refuses certificates that are signed with SHA-1.
     context.set_ciphers(f"{CHECK_CIPHERS}:@SECLEVEL={1 if verify else 0}")
-    context.options |= OP_LEGACY_SERVER_CONNECT
+    context.options |= ssl.OP_LEGACY_SERVER_CONNECT  # accept servers that lack RFC 5746
 
 
 def configure_context(context: ssl.SSLContext, protocols: Sequence[str], *, verify: bool) -> None:

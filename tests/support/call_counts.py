@@ -35,14 +35,10 @@ RULES = rule("key_prefix", "app/", "write") + "".join(
     rule(f"{kind}_prefix", "", "write") for kind in ("service", "node", "session")
 )
 PACKAGE = str(Path(pyconsul_agent.__file__).parent)
-INLINED_FRAMES = ("<listcomp>", "<dictcomp>", "<setcomp>")
-"""Comprehensions, which count as calls only before Python 3.12."""
 
 
 def is_counted(code):
     """Return whether a function is part of the agent. Generated codecs are, and the simulator is not."""
-    if code.co_name in INLINED_FRAMES:
-        return False
     return code.co_filename.startswith((PACKAGE, "generated:")) and not code.co_filename.startswith(f"{PACKAGE}/sim/")
 
 

@@ -153,7 +153,7 @@ class Member:
             try:
                 if await reader.read(1) == bytes([FirstByte.RAFT]):
                     await node.accept(reader, writer, str(writer.get_extra_info("peername")))
-            except OSError, asyncio.CancelledError:  # Python 3.11.7 reports a cancelled handler as an error
+            except OSError:
                 pass
             finally:
                 handlers.discard(asyncio.current_task())

@@ -19,7 +19,7 @@ def unpack_release(version: str, folder: Path) -> Path:
     """Return a new directory with the released package. Raises Missing in a clone without that commit."""
     programs.call("git", "archive", "-o", folder / "released.tar", RELEASES[version], "pyconsul_agent", cwd=ROOT)
     with tarfile.open(folder / "released.tar") as tar:
-        tar.extractall(folder / "released", **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+        tar.extractall(folder / "released", filter="data")
     return folder / "released"
 
 

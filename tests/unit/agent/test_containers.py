@@ -213,7 +213,6 @@ def test_services_survive_engine_outage_and_resync(tmp_path):
                                 for line in log.lines))  # fmt: skip
         assert registry.services.keys() == {"n1:web.0:80"}
         del engine.running["id-web.0"]
-        engine.path.unlink(missing_ok=True)  # from Python 3.13, asyncio removes it
         await engine.start()
         await until(lambda: not registry.services)
 
