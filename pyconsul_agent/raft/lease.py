@@ -11,7 +11,7 @@ import math
 
 from pyconsul_agent.raft.quorum import quorum_value
 from pyconsul_agent.raft.state import Peer, State
-from pyconsul_agent.raft.types import LEADING
+from pyconsul_agent.raft.types import Role
 
 
 def record_ack(peer: Peer, sequence: int, sent_at: float) -> None:
@@ -26,7 +26,7 @@ def own_entry_committed(s: State) -> bool:
     Until then, its commit index may be behind what an earlier leader acknowledged. The result is also False while a
     restored snapshot is unproven, because either the snapshot or the entries before it may still be lost.
     """
-    return s.role is LEADING and s.commit_index >= s.term_start and not s.unproven
+    return s.role is Role.LEADER and s.commit_index >= s.term_start and not s.unproven
 
 
 def is_valid(s: State, now: float) -> bool:

@@ -67,10 +67,6 @@ class Role(enum.Enum):
     LEADER = "Leader"
 
 
-LEADING = Role.LEADER
-"""An alias for the read path: in Python 3.11, looking up an enum member costs as much as three calls."""
-
-
 class VoteRejection(Record):
     """A record of a vote request from `asked_in_term` that was denied by a server in `term`."""
 

@@ -29,7 +29,7 @@ from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
 from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import LEADING, Change, Event, LostWrites, Outgoing, Ready, Reply, TicketResult
+from pyconsul_agent.raft.types import Change, Event, LostWrites, Outgoing, Ready, Reply, Role, TicketResult
 from pyconsul_agent.runtime.raft.alarm import Alarm
 from pyconsul_agent.runtime.raft.apply import Applier, StateMachine, index_or_raise
 from pyconsul_agent.runtime.raft.disk import Persister
@@ -535,7 +535,7 @@ class RaftNode(RaftStatus):
             self._log_event(event)
         # Committed entries are already durable, so a leader applies them immediately. On a follower, that would delay
         # the response that the leader is waiting for.
-        apply_after_storing = bool(ready.entries) and not ready.answers and self._raft.role is not LEADING
+        apply_after_storing = bool(ready.entries) and not ready.answers and self._raft.role is not Role.LEADER
         if ready.must_sync:
             self._storage.note_committed(self._raft.durable_commit_index)
             self._storage_queue.put_nowait((ready, self._applier.put_count, apply_after_storing))

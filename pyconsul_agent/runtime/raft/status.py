@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
-from pyconsul_agent.raft.types import LEADING, Role, VoteRejection
+from pyconsul_agent.raft.types import Role, VoteRejection
 from pyconsul_agent.runtime.raft.apply import Applier
 from pyconsul_agent.runtime.raft.disk import Persister
 from pyconsul_agent.runtime.raft.leader_watch import LeadershipWatch
@@ -43,7 +43,7 @@ class RaftStatus:
     @property
     def is_leader(self) -> bool:
         """Whether this server believes that it is the leader, and has finished restoring its state."""
-        return self.running and self._raft.role is LEADING and self._disk.restored.is_set()
+        return self.running and self._raft.role is Role.LEADER and self._disk.restored.is_set()
 
     @property
     def leader_address(self) -> str:
@@ -56,7 +56,7 @@ class RaftStatus:
         return self._raft.leader_id if self._is_leader_usable() else ""
 
     def _is_leader_usable(self) -> bool:
-        return self.running and (self._raft.role is not LEADING or self._disk.restored.is_set())
+        return self.running and (self._raft.role is not Role.LEADER or self._disk.restored.is_set())
 
     @property
     def last_contact_s(self) -> float | None:
