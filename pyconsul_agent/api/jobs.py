@@ -75,7 +75,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, labe
 
     try:
         timer = Job(f"{label}: timer", caller, warn_if_slow)
-    except RuntimeError as error:  # no thread can start, as in `atexit` on Python 3.12; the callback must still run
+    except RuntimeError as error:  # no thread can start, as during shutdown; the callback must still run
         LOG.debug("running %s without the slow-callback timer: %s", label, error)
         timer = None
     try:

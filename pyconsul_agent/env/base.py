@@ -441,7 +441,7 @@ class Writer(asyncio.StreamWriter):
     ) -> None:
         """Wrap the transport, keeping a reference to the original writer `original_writer`.
 
-        Since Python 3.12, a writer that is garbage collected closes its connection.
+        A writer that is garbage collected closes its connection.
         """
         super().__init__(transport, protocol, reader, loop)
         self._original_writer = original_writer
@@ -459,14 +459,11 @@ class Writer(asyncio.StreamWriter):
 
     def writelines(self, data: Iterable[bytes | bytearray | memoryview]) -> None:
         """Write several buffers to the stream, without raising if the connection is closed."""
-        self.write(b"".join(data))  # asyncio's version in 3.12 and 3.13.0 ignores slow and lost peers
+        self.write(b"".join(data))
 
 
 def as_ipv4(host: str) -> str:
-    """Convert an IPv4-mapped IPv6 address to IPv4, as Go does. Return other addresses unchanged.
-
-    Python 3.13 changed how such addresses (`::ffff:127.0.0.1`) are formatted and classified.
-    """
+    """Convert an IPv4-mapped IPv6 address (`::ffff:127.0.0.1`) to IPv4, as Go does. Return others unchanged."""
     return host.removeprefix(IPV4_MAPPED_PREFIX) if "." in host else host
 
 

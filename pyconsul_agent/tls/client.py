@@ -16,10 +16,10 @@ CHECK_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:HIGH:3DES:!aNULL:!PSK:!SRP"
 
 
 def verify_as_go(context: ssl.SSLContext) -> None:
-    """Make `context` accept the same certificates as Go on every Python version, so checks and commands match Consul's.
+    """Make `context` accept the same certificates as Go, so checks and commands match Consul's.
 
-    Python 3.13 and later reject certificates that lack fields required by RFC 5280, such as the authority key
-    identifier. Earlier versions do not accept an intermediate CA as a trust anchor. Go has neither restriction.
+    `ssl.create_default_context` rejects certificates that lack fields required by RFC 5280, such as the authority key
+    identifier. A plain `SSLContext` does not accept an intermediate CA as a trust anchor. Go has neither restriction.
     """
     context.verify_flags = context.verify_flags & ~ssl.VERIFY_X509_STRICT | ssl.VERIFY_X509_PARTIAL_CHAIN
 

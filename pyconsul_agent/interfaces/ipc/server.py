@@ -150,8 +150,7 @@ class IPCServer:
         try:
             await session.run()
         except asyncio.CancelledError:
-            # cancellation by `stop` is normal, and asyncio in Python 3.11 mishandles cancelled handlers
-            if not self._stopping:
+            if not self._stopping:  # cancellation by `stop` is normal
                 raise
         except (OSError, NetError, TimeoutError) as error:
             self._log.debug("Connection lost", from_=session.peer, error=str(error) or type(error).__name__)

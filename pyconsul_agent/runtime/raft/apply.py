@@ -108,7 +108,7 @@ class Applier:
         """Create the queue. `on_room` is called when the backlog has shrunk after `has_room` returned False."""
         self._fsm = machine
         self._clock = clock
-        self._loop = asyncio.get_running_loop()  # cached, because the lookup makes a system call in Python 3.11
+        self._loop = asyncio.get_running_loop()
         self._on_room = on_room
         self.on_jump: Callable[[int], None] = lambda index: None
         self.on_empty: Callable[[LogEntry], None] = lambda entry: None

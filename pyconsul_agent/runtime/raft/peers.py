@@ -136,7 +136,7 @@ class Peers:
 
     @cached_property
     def now(self) -> Callable[[], float]:
-        """The event loop's clock. It is cached, because looking up the loop makes a system call in Python 3.11."""
+        """The event loop's clock, cached to save looking up the loop at each reading."""
         return asyncio.get_running_loop().time
 
     def send(self, request: Request) -> None:

@@ -52,8 +52,7 @@ class SharedDials[ServerT: Hashable, ConnectionT]:
                 outcomes[server], head_start_ends_at = self._pending.get(server) or self._start(server)
                 if untried:
                     wait_s = max(0.0, head_start_ends_at - loop.time())
-            # Unlike a plain await, this does not cancel the dial with its caller. `asyncio.shield` is unsuitable:
-            # Python 3.14 logs a traceback if the dial fails after such a cancellation.
+            # Unlike a plain await, this does not cancel the dial with its caller.
             await asyncio.wait(outcomes.values(), timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             for server, outcome in list(outcomes.items()):
                 if not outcome.done():

@@ -78,7 +78,6 @@ async def _first_reply(
         try:
             async with timeout(CONNECT_TIMEOUT_S):
                 ip = (await env.resolver.resolve(host))[0]
-                # Avoid asyncio's TLS, whose transport in Python 3.11 cannot be aborted after both ends have closed it.
                 context = _context(peering)
                 tcp_streams = await open_stream(env.net, ip, int(port))
                 streams = await upgrade_to_tls(tcp_streams, context, server_name=peering.peer_server_name)

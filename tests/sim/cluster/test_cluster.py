@@ -160,7 +160,7 @@ def test_random_cluster_keeps_invariants(seed):
 @pytest.mark.parametrize(
     "seed",
     [
-        9004,  # no entries for a server whose connections broke, on Python 3.11.2
+        9004,  # no entries for a server whose connections broke
         40799,  # a session renewed while its end was on its way to the log
     ],
 )

@@ -1,4 +1,4 @@
-"""The certificates that pyconsul issues pass the strict X.509 checks that Python 3.13 and later apply by default."""
+"""The certificates that pyconsul issues pass the strict X.509 checks that Python applies by default."""
 
 import asyncio
 import ssl

@@ -200,7 +200,7 @@ def test_imports():
 def test_blocking(consul):
     consul.kv.put("a", "1")
 """
-    outcome, output = tests(code, plugins=("-p", "no:debugging"))  # from Python 3.14 on, pdb imports asyncio
+    outcome, output = tests(code, plugins=("-p", "no:debugging"))  # pdb imports asyncio
     assert outcome == {"passed": 2}, output
 
 

@@ -368,8 +368,6 @@ def test_whole_process_group_is_killed(uvloop, cancelled, tmp_path):
 @pytest.mark.parametrize("stdin", [None, b"words"], ids=["no input", "input"])
 @needs_proc
 def test_spawn_without_descriptors_leaks_none(stdin):
-    """Popen of Python 3.11.2 forgot the ones that it had opened."""
-
     async def test(env):
         async def run():
             return await env.process.run(["/bin/true"], timeout_s=60, output_bytes_max=10, stdin=stdin)

@@ -19,7 +19,7 @@ async def forever():
 
 
 async def hold(reader, writer):
-    """Let go of neither: from Python 3.12 on a writer that nobody has closes its connection."""
+    """Let go of neither: a writer that nobody has closes its connection."""
     await forever()
 
 
