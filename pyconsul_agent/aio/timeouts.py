@@ -6,6 +6,7 @@ import asyncio
 import asyncio.tasks
 from collections.abc import Callable
 from types import TracebackType
+from typing import TYPE_CHECKING, Self
 
 sleep = asyncio.tasks.sleep
 """A private reference to `asyncio.sleep`, so that a test that mocks it does not make an embedded agent spin."""
@@ -15,6 +16,10 @@ POLL_S = 0.005
 
 class Timeout(asyncio.Timeout):  # type: ignore[misc]  # final by its marking only
     """A timeout that lets go of its task when the block ends."""
+
+    if TYPE_CHECKING:  # the base class is declared as returning its own type
+
+        async def __aenter__(self) -> Self: ...
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
