@@ -140,7 +140,9 @@ def _attach_blocking(
     """
     signature = inspect.signature(build)
     value: Any = signature.return_annotation.partition("[")[2].removesuffix("]")  # of `Call[T]` or `Series[T]`
-    return_types = (AsyncGenerator[value], Generator[value]) if is_watch else (value, value)
+    # The defaults are spelled out as in the stubs, because at run time the short form is a different type.
+    generator_types = (AsyncGenerator[value, None], Generator[value, None, None])  # noqa: UP043
+    return_types = generator_types if is_watch else (value, value)
     for method, result in zip((async_method, blocking), return_types, strict=True):
         functools.update_wrapper(method, build)
         method.__signature__ = signature.replace(return_annotation=result)
