@@ -2,12 +2,14 @@
 
 import base64
 import json
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from pyconsul_agent import Agent as AsyncAgent
 from pyconsul_agent import ChangesGone, LockConflict, NotFound, RequestTimeout, Txn
+from pyconsul_agent.api.client import BlockingClient
 from pyconsul_agent.errors import LeadershipLost, RPCError
 from pyconsul_agent.server.endpoints import history as endpoint
 from pyconsul_agent.sync import Agent
@@ -103,6 +105,23 @@ def test_history_lists_service_changes(agent):
     last = json.loads(run(agent, "history", "-service=web", "-limit=1", "-format=json")[1])
     assert (last["kind"], last["status"], last["service_name"]) == ("check", "critical", "web")
     assert "unknown kind" in run(agent, "history", "-kind=keys")[2]
+
+
+@pytest.mark.parametrize("output_format", ["pretty", "json"])
+@pytest.mark.parametrize("flags", [[], ["-actors"]])
+def test_history_follows_changes_in_each_format(agent, monkeypatch, output_format, flags):
+    key = f"followed/{output_format}/{len(flags)}"
+    watch_changes = BlockingClient.watch_changes
+
+    def write_and_watch_once(client, index, **options):
+        agent.kv.put(key, "second")
+        with closing(watch_changes(client, index, **options)) as changes:
+            yield next(changes)
+
+    monkeypatch.setattr(BlockingClient, "watch_changes", write_and_watch_once)
+    agent.kv.put(key, "first")
+    code, out, err = run(agent, "history", "-follow", f"-prefix={key}", f"-format={output_format}", *flags)
+    assert (code, out.count(key)) == (0, 2), err
 
 
 def test_dry_run_shows_diff_and_writes_nothing(agent):
