@@ -128,7 +128,7 @@ def unpack(archive: Path, folder: Path) -> float:
         members = tar.getmembers()
         if any(not (m.isfile() or m.isdir()) or m.name.startswith("/") or ".." in m.name.split("/") for m in members):
             raise tarfile.TarError("it holds more than plain files")
-        tar.extractall(folder, **({"filter": "data"} if hasattr(tarfile, "data_filter") else {}))
+        tar.extractall(folder, filter="data")
     return time.time() - max(m.mtime for m in members)
 
 
