@@ -31,5 +31,5 @@ def test_agent_command_names_missing_dependencies():
 
 def test_dependency_list_matches_project():
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    names = {line.partition(">=")[0].removeprefix("google-") for line in lines if ";" not in line}
+    names = {line.partition(">=")[0].removeprefix("google-") for line in lines} - {"uvloop"}  # Linux only
     assert {"jwt" if name == "pyjwt" else name for name in names} == set(DEPENDENCIES)
