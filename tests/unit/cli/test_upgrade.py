@@ -1,6 +1,7 @@
 """`upgrade` against stand-ins for systemd and pip. tests/integration/test_machine_changes.py has the real ones."""
 
 import json
+import os
 import shutil
 import signal
 import subprocess
@@ -24,7 +25,7 @@ RELEASED_MARKER = (
 
 
 def add_package(environment, name, version, *, is_requested=True):
-    info = environment / f"lib/python3.11/site-packages/{name}-{version}.dist-info"
+    info = environment / f"lib/python3.15/site-packages/{name}-{version}.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text(f"Name: {name}\nVersion: {version}\n")
     if is_requested:
@@ -277,6 +278,14 @@ def test_command_runs_from_checkout_without_dependencies():
         [sys.executable, "-S", "-m", "pyconsul_agent", "upgrade", "-help"], cwd=ROOT, capture_output=True
     )
     assert done.returncode == 0, done.stderr
+
+
+def test_install_script_names_a_chosen_python_that_is_unsuitable():
+    done = subprocess.run(
+        [ROOT / "scripts/install"], env={**os.environ, "PYTHON": "false"}, capture_output=True, text=True
+    )
+    assert done.returncode == 1
+    assert done.stderr == "Error: false is not Python 3.15 or later: set PYTHON to the path of one that is\n"
 
 
 @pytest.mark.parametrize(("system_python", "version"), [("python3.99", "2"), ("python3.9", "1")])
