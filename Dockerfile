@@ -1,8 +1,8 @@
 # docker build -t pyconsul .                           the image; run it with `docker run pyconsul -server -bootstrap`
 # docker build -t pyconsul:consul --target consul .    the same, with the official image's default command and user
 #
-# BASE_IMAGE is a Debian system with Python 3.11 or newer. This file also works with the legacy builder.
-ARG BASE_IMAGE=python:3.13-slim-trixie
+# BASE_IMAGE is a Debian system with Python 3.15 or newer. This file also works with the legacy builder.
+ARG BASE_IMAGE=python:3.15-slim-trixie
 
 FROM ${BASE_IMAGE} AS build
 ARG PIP_ARGS=""

@@ -7,10 +7,10 @@
 # NAME:SUITE is a small Debian system with Python. It already contains the Debian packages and the wheels that the
 # Dockerfile installs, so that build needs no network. An image that is up to date is rebuilt only with --force.
 # --keep DIR keeps the unpacked system for reuse. Needs root, a running Docker engine, a Debian mirror, the Python
-# package index and debootstrap, which is installed with apt-get if missing. Takes about a minute.
+# package index, micromamba and debootstrap, which is installed with apt-get if missing. Takes about a minute.
 set -eu
 checkout=$(cd "$(dirname "$0")/.." && pwd)
-packages=ca-certificates,python3,python3-venv,adduser,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
+packages=ca-certificates,netbase,tzdata,adduser,busybox,curl,dumb-init,gosu,iptables,jq,openssl,wget
 
 name=pyconsul-base suite=trixie mirror='' keep='' force=''
 while [ $# -gt 0 ]; do
@@ -25,7 +25,8 @@ while [ $# -gt 0 ]; do
     esac
 done
 
-inputs=$(cat "$0" "$checkout/requirements/runtime.txt" "$checkout/requirements/build.txt" | cksum | tr ' ' -)
+inputs=$(cd "$checkout" && cat scripts/docker-base.sh scripts/add-python .python-version requirements/runtime.txt \
+    requirements/build.txt | cksum | tr ' ' -)
 built_from=$(docker image inspect -f '{{index .Config.Labels "pyconsul.inputs"}}' "$name:$suite" 2>/dev/null) || true
 if [ -z "$force" ] && [ "$built_from" = "$inputs" ]; then
     echo "docker-base: $name:$suite is up to date"
@@ -46,16 +47,17 @@ else
     trap 'rm -rf "$root"' EXIT
     trap 'exit 130' INT TERM
 fi
-if [ ! -x "$root/usr/bin/python3" ]; then
+"$checkout/scripts/add-python" "$root"
+if [ ! -x "$root/usr/bin/dumb-init" ]; then
     debootstrap --variant=minbase --include="$packages" "$suite" "$root" $mirror \
         >"$root.log" 2>&1 || { tail -n 20 "$root.log" >&2; echo "docker-base: debootstrap failed" >&2; exit 1; }
     rm -f "$root.log"
 fi
 
 # Download the wheels for the image's Python, which may differ from the host's.
-python=$(readlink "$root/usr/bin/python3") machine=$(uname -m)
+python=$(cat "$checkout/.python-version") machine=$(uname -m)
 rm -rf "$root/opt/wheels"
-python3 -m pip download -q --disable-pip-version-check -d "$root/opt/wheels" --python-version "${python#python}" \
+python3 -m pip download -q --disable-pip-version-check -d "$root/opt/wheels" --python-version "$python" \
     --implementation cp --platform "manylinux_2_28_$machine" --platform "manylinux_2_17_$machine" \
     --platform "manylinux2014_$machine" --only-binary=:all: --require-hashes \
     -r "$checkout/requirements/runtime.txt" -r "$checkout/requirements/build.txt"

@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[3]
 
 
 def test_image_scripts_use_portable_interpreter():
-    """The environment's: python:3.13-slim, for one, has no /usr/bin/python3."""
+    """The environment's: python:3.15-slim, for one, has no /usr/bin/python3."""
     dockerfile = (ROOT / "Dockerfile").read_text()
     python = "/opt/pyconsul/bin/python3"
     assert "python3 -m venv --without-pip /opt/pyconsul " in dockerfile
