@@ -1,4 +1,7 @@
-"""Machines with a real systemd: Debian 12 under `systemd-nspawn`, on a bridge that leads nowhere else."""
+"""Machines with a real systemd: Debian 12 under `systemd-nspawn`, on a bridge that leads nowhere else.
+
+Each has Debian's Python in /usr/bin, and the one that this checkout needs in /usr/local/bin.
+"""
 
 from __future__ import annotations
 
@@ -13,6 +16,8 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+from packaging.requirements import Requirement
+
 from scripts.lib.host.network import go_offline
 from tests.support.processes import ROOT
 from tests.support.programs import Missing, call, ensure_installed, program
@@ -21,7 +26,13 @@ from tests.support.waiting import wait_for
 
 BRIDGE = "machines0"
 PACKAGES = "systemd,systemd-sysv,systemd-container,dbus,python3,python3-venv,sudo,procps,iproute2"
-SITE = "/opt/pyconsul/lib/python3.11/site-packages"
+DEBIAN_VERSION = "3.11.2"
+VERSION_FILE = ROOT / ".python-version"
+VERSION = VERSION_FILE.read_text().strip()
+ADD_PYTHON = ROOT / "scripts/add-python"
+INTERPRETER = f"/usr/local/python/bin/python{VERSION}"
+"""The file that /usr/local/bin/python3 leads to."""
+SITE = f"/opt/pyconsul/lib/python{VERSION}/site-packages"
 CHECKOUT = "/srv/checkout"
 EXAMPLE_REQUIREMENTS = ROOT / "examples/frameworks/requirements.txt"
 LOCK_FILE = ROOT / "requirements/runtime.txt"
@@ -45,41 +56,66 @@ def _make_debian(folder: Path) -> None:
 
 
 def _prepare_root(root: Path, *requirements: str | Path) -> None:
-    """Create a Debian system with the wheels that pip needs to install this checkout and `requirements` offline."""
-    call("cp", "-aT", ensure_installed("debian12", (), _make_debian) / "root", root)
+    """Create a Debian system with both Pythons, and with the wheels that pip needs offline.
+
+    They serve this checkout and `requirements` on our Python, and the previous release on Debian's.
+    """
+    call("cp", "-aT", ensure_installed("debian12", (Path(__file__),), _make_debian) / "root", root)
+    call(ADD_PYTHON, root)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements += (*project["project"]["dependencies"], *project["build-system"]["requires"])
-    download = (*PIP, "download", "--python-version=3.11", "--only-binary=:all:", "-d", root / "wheels")
-    call(*download, "-r", LOCK_FILE)
-    call(*download, *requirements)  # a newer version here must not reach a pinned installation
+    download = (*PIP, "download", "--only-binary=:all:", "-d", root / "wheels")
+    call(*download, f"--python-version={VERSION}", "-r", LOCK_FILE)
+    call(*download, f"--python-version={VERSION}", *requirements)  # these must not reach a pinned installation
+    released_pins = (*_released_pins("runtime"), *_released_pins("build"))
+    call(*download, f"--python-version={DEBIAN_VERSION}", "--no-deps", *released_pins)
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     _run_in(root, "SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id")
+    _run_in(root, f"python3 -m compileall -q /usr/local/python/lib/python{VERSION}")  # the agent's user cannot
+
+
+def _released_pins(lock_name: str) -> list[str]:
+    """Return what a lock file of the previous release pins for Debian's Python. pip would read it for ours."""
+    text = call("git", "-C", ROOT, "show", f"{RELEASES[PREVIOUS_RELEASE]}:requirements/{lock_name}.txt")
+    debian = {"python_version": DEBIAN_VERSION.rpartition(".")[0], "python_full_version": DEBIAN_VERSION}
+    pins = [Requirement(line.removesuffix("\\")) for line in text.splitlines() if line[:1].isalnum()]
+    return [f"{pin.name}{pin.specifier}" for pin in pins if not pin.marker or pin.marker.evaluate(debian)]
 
 
 def _run_in(root: Path, script: str) -> None:
     call("chroot", root, "env", "-i", f"PATH={ENVIRON['PATH']}", "sh", "-ec", script)
 
 
-def _make_image(folder: Path) -> None:
-    """Install the previous release into a virtual environment, with the packages that this checkout needs."""
+def _install_release(folder: Path, python: str, pip_arguments: str) -> None:
+    """Create a system with the previous release's wheel in a virtual environment, /opt/pyconsul."""
     root = folder / "root"
     commit = RELEASES[PREVIOUS_RELEASE]
     call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", commit)
     call(*PIP, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
-    _prepare_root(root, *root.glob("srv/*.whl"))
-    shutil.copy(LOCK_FILE, root / "srv")
-    script = f"""python3 -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install -r /srv/{LOCK_FILE.name}
-        /opt/pyconsul/bin/pip install /srv/*.whl
+    _prepare_root(root)
+    (root / "srv/current.txt").write_text(LOCK_FILE.read_text())
+    (root / "srv/released.txt").write_text("\n".join(_released_pins("runtime")))
+    script = f"""{python} -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install {pip_arguments}
+        /opt/pyconsul/bin/pip install --no-deps /srv/*.whl
         ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/"""
     _run_in(root, script)
+
+
+def _make_image(folder: Path) -> None:
+    """Install the Python and the packages that this checkout needs. Its code is mounted over the release's."""
+    _install_release(folder, INTERPRETER, "-r /srv/current.txt")
+
+
+def _make_released_image(folder: Path) -> None:
+    """Install the previous release on Debian's Python, with its own versions of the packages."""
+    _install_release(folder, "/usr/bin/python3", "-c /srv/released.txt /srv/*.whl")
 
 
 def _make_bare_image(folder: Path) -> None:
     """Create a system with SSH and rsync, and download what the production guides install on it."""
     root = folder / "root"
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    # pip evaluates markers for this interpreter, but redis needs async-timeout on Debian's Python 3.11.2.
-    _prepare_root(root, "-r", EXAMPLE_REQUIREMENTS, *extras["pytest"], "async-timeout")
+    _prepare_root(root, "-r", EXAMPLE_REQUIREMENTS, *extras["pytest"])
     for name in ("/etc/hosts", "/etc/resolv.conf"):
         shutil.copy(name, root / "etc")
     apt = ("chroot", root, "env", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_OFFLINE=1", "TMPDIR=/tmp", "apt-get", "-y")
@@ -211,16 +247,19 @@ def create_machines(
 ) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
-    /opt/pyconsul has this checkout's package. With `is_released` it has the previous release, and the checkout is in
-    CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
+    /opt/pyconsul has this checkout's package. With `is_released` it has the previous release on Debian's Python, and
+    the checkout is in CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
     """
-    for name in ("debootstrap", "nsenter", "ip", "pgrep"):
+    for name in ("debootstrap", "micromamba", "nsenter", "ip", "pgrep"):
         program(name)
     if os.geteuid() != 0 or not go_offline():
         raise Missing("containers need root and a network namespace")
-    sources = (ROOT / "pyproject.toml", LOCK_FILE, ROOT / "tests/support/releases.py")
+    recipe = (Path(__file__), ADD_PYTHON, VERSION_FILE, ROOT / "tests/support/releases.py")
+    sources = (*recipe, ROOT / "pyproject.toml", LOCK_FILE)
     if is_bare:
         image = ensure_installed("bare", (*sources, EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
+    elif is_released:
+        image = ensure_installed("released", sources, _make_released_image) / "root"
     else:
         image = ensure_installed("systemd", sources, _make_image) / "root"
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:

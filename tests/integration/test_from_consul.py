@@ -71,7 +71,7 @@ ExecStart=/usr/bin/vault server -config=/etc/vault.hcl
 WantedBy=multi-user.target
 """
 LOAD_UNIT = f"""[Service]
-ExecStart=/usr/bin/python3 /srv/machine_load.py {MANAGEMENT}
+ExecStart=python3 /srv/machine_load.py {MANAGEMENT}
 StandardOutput=append:/var/log/load.jsonl
 [Install]
 WantedBy=multi-user.target

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.machines_support import CHECKOUT, LOCK_FILE, create_machines
+from tests.integration.machines_support import CHECKOUT, INTERPRETER, LOCK_FILE, create_machines
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -19,7 +19,7 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machi
 ADMIN = "CONSUL_HTTP_TOKEN_FILE=/var/lib/pyconsul/admin.token"
 LOAD_LOG = "var/log/load.jsonl"
 LOAD_UNIT = f"""[Service]
-ExecStart=/usr/bin/python3 /srv/machine_load.py {{token}}
+ExecStart=python3 /srv/machine_load.py {{token}}
 StandardOutput=append:/{LOAD_LOG}
 [Install]
 WantedBy=multi-user.target
@@ -118,6 +118,10 @@ def program(machine):
     return running
 
 
+def running_python(machine):
+    return machine.ok(f"readlink /proc/{machine.shown('MainPID')}/exe")
+
+
 def files_of_the_first_release(machine):
     return machine.ok("cd /opt/pyconsul && find bin lib -printf '%p %s %T@\\n' | sort | sha256sum")
 
@@ -128,12 +132,24 @@ def site():
         yield Site(all_machines)
 
 
+def test_upgrade_without_a_supported_python_changes_nothing(site):
+    machine = site.client
+    before = machine.shown("MainPID")
+    assert "Nothing was changed" in machine.run(f"sudo pyconsul upgrade {CHECKOUT}").stderr
+    machine.ok(f"mv {INTERPRETER} /srv/python")
+    result = machine.run(f"sudo {CHECKOUT}/scripts/install")
+    machine.ok(f"mv /srv/python {INTERPRETER}")
+    assert "no Python 3.15 or later in /usr/bin or /usr/local/bin" in result.stderr
+    assert (result.returncode, machine.shown("MainPID")) == (1, before)
+
+
 def test_upgrade_does_not_disturb_other_machines(site):
     for machine in site.members:
         before = files_of_the_first_release(machine)
         with site.assert_no_disruption("upgrade", machine):
-            print(machine.ok(f"umask 077; sudo pyconsul upgrade {CHECKOUT}"))
+            print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
         assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
+        assert running_python(machine) == INTERPRETER
         assert files_of_the_first_release(machine) == before
 
 
@@ -210,6 +226,7 @@ def test_rollback_works_after_host_changes(site):
         with site.assert_no_disruption("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
         assert program(machine) == "/opt/pyconsul/bin/pyconsul"
+        assert running_python(machine) == "/usr/bin/python3.11"
 
 
 def test_promoted_client_replaces_retired_server(site):

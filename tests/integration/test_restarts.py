@@ -11,7 +11,7 @@ from collections import Counter
 
 import pytest
 
-from tests.integration.machines_support import BRIDGE, CHECKOUT
+from tests.integration.machines_support import BRIDGE, CHECKOUT, INTERPRETER
 from tests.integration.patch_day_support import (
     SETTLE_S,
     VAULT,
@@ -29,7 +29,7 @@ RESTART = "systemctl restart --no-block pyconsul"
 DROP_IN = "/run/systemd/system/pyconsul.service.d"
 FAULTS = {
     "an invalid configuration": ("echo 'datacentre = 1' > /etc/pyconsul.d/typo.hcl", "rm /etc/pyconsul.d/typo.hcl"),
-    "a missing interpreter": ("mv /usr/bin/python3.11 /srv", "mv /srv/python3.11 /usr/bin"),
+    "a missing interpreter": (f"mv {INTERPRETER} /srv/python", f"mv /srv/python {INTERPRETER}"),
     "a hung start": (
         f"mkdir -p {DROP_IN}; printf '[Service]\\nExecStart=\\nExecStart=sleep 999' > {DROP_IN}/hang.conf",
         f"rm {DROP_IN}/hang.conf",
