@@ -17,7 +17,7 @@ from tests.support.programs import call, ensure_installed, program
 
 pytestmark = [pytest.mark.long, pytest.mark.process]
 
-PYTHON = "3.13"
+PYTHON = "3.15"
 TIMEOUT_S = 300
 PRNG_FORWARDER = "LIBRARY bcryptprimitives.dll\nEXPORTS\nProcessPrng = advapi32.SystemFunction036\n"
 """Defines a DLL that Wine 8 lacks, and that extensions written in Rust need."""
