@@ -42,7 +42,7 @@ BLOCK = re.compile(
     re.MULTILINE | re.DOTALL,
 )
 REPEAT_S, PAGE_S = 45.0, 300.0
-INSTALL = re.compile(r"^ +python3 -m venv .* && (?P<activate>.*)\n +pip install .*\n", re.MULTILINE)
+INSTALL = re.compile(r"^ +python3[.\d]* -m venv .* && (?P<activate>.*)\n +pip install .*\n", re.MULTILINE)
 DONE = "end of the block, exit code "
 
 
