@@ -71,12 +71,14 @@ def test_default_start_runs_dev_agent_like_official_image(start_container):
 def test_image_has_the_python_and_debian_that_its_base_names(image):
     """The substitute base image takes that name, so it must not test another Python or OpenSSL."""
     ((version, suite),) = re.findall(r"BASE_IMAGE=python:([\d.]+)-slim-(\w+)", (ROOT / "Dockerfile").read_text())
-    script = "python3 -V; . /etc/os-release; echo $VERSION_CODENAME; command -v adduser"
-    python, debian, adduser = docker(
+    script = """python3 -V; . /etc/os-release; echo $VERSION_CODENAME; command -v adduser
+        openssl version; python3 -c 'import ssl; print(ssl.OPENSSL_VERSION)'"""
+    python, debian, adduser, debians_openssl, pythons_openssl = docker(
         "run", "--rm", "--network=none", "--entrypoint=sh", image, "-ec", script
     ).splitlines()
     assert python.startswith(f"Python {version}.")
     assert (debian, adduser) == (suite, "/usr/sbin/adduser")
+    assert pythons_openssl.split(".")[:2] == debians_openssl.split(".")[:2]
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to another group")
