@@ -148,6 +148,7 @@ def copy_backups(page, site):
         key = server.run("mkdir -p .ssh; ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519; cat .ssh/id_ed25519.pub")
         site.outside.run(f"mkdir -p .ssh; echo {shlex.quote(key)} >> .ssh/authorized_keys")
         server.run(f"ssh-keyscan {site.outside.address} > .ssh/known_hosts")
+        server.run("apt-get install -y curl")
         page.write("/etc/pyconsul-backups.curl", server, fill=monitor_url(site.outside.address))
         page.write("/etc/systemd/system/pyconsul-backups.service", server, fill=destination)
         page.write("/etc/systemd/system/pyconsul-backups.timer", server)
