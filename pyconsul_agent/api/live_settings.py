@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.calls import PARSE_ERRORS, ReadOptions
@@ -23,6 +23,7 @@ from pyconsul_agent.errors import ConfigError, ConsulError
 if TYPE_CHECKING:
     from pydantic import BaseModel
 
+S = TypeVar("S", bound="BaseModel")
 
 INITIAL_LOAD_TIMEOUT_S = 3.0
 """The timeout for each request of the initial load."""
@@ -37,7 +38,7 @@ WAIT_TIMEOUT_S = 10.0
 WAIT_POLL_S = 0.005
 
 
-class _LiveSettingsBase[S: BaseModel]:
+class _LiveSettingsBase(Generic[S]):  # noqa: UP046 - `get_type_hints` cannot see a class's type parameter
     """The loading logic shared by the async and blocking live settings."""
 
     def __init__(
@@ -241,7 +242,7 @@ class _LiveSettingsBase[S: BaseModel]:
             await job.join(0)
 
 
-class LiveSettings[S: BaseModel](_LiveSettingsBase[S]):
+class LiveSettings(_LiveSettingsBase[S]):
     """Settings that reload automatically. Use as `async with consul.live_settings(Settings, "shop") as settings`.
 
     A background task reloads them until the block exits.
@@ -263,7 +264,7 @@ class LiveSettings[S: BaseModel](_LiveSettingsBase[S]):
         return await self._wait_until(condition, timeout)
 
 
-class BlockingLiveSettings[S: BaseModel](_LiveSettingsBase[S]):
+class BlockingLiveSettings(_LiveSettingsBase[S]):
     """Settings that reload automatically. Create them with `settings = consul.live_settings(Settings, "shop")`.
 
     A background thread reloads them until you close the settings or their client.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Self
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, Self, TypeVar
 
 from pyconsul_agent.api import services
 from pyconsul_agent.api.caller import BlockingCaller
@@ -24,7 +24,10 @@ if TYPE_CHECKING:
     from pyconsul_agent.api.blocking import Consul
 
 
-class _BlockingWrapper[TwinT]:
+TwinT = TypeVar("TwinT")
+
+
+class _BlockingWrapper(Generic[TwinT]):  # noqa: UP046 - `get_type_hints` cannot see a class's type parameter
     """Base class for synchronous wrappers that delegate to an asyncio object."""
 
     def __init__(self, wrapped: TwinT) -> None:
@@ -35,11 +38,11 @@ class _BlockingWrapper[TwinT]:
         return repr(self.awaited).replace("<", "<sync.", 1)
 
 
-def _blocking[TwinT, **P, T](
-    method: Callable[Concatenate[TwinT, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[_BlockingWrapper[TwinT], P], T]:
+def _blocking[W, **P, T](
+    method: Callable[Concatenate[W, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[_BlockingWrapper[W], P], T]:
     @wraps(method)
-    def call(self: _BlockingWrapper[TwinT], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: _BlockingWrapper[W], /, *arguments: P.args, **kwargs: P.kwargs) -> T:
         coroutine: Coroutine[Any, Any, T] = getattr(self.awaited, method.__name__)(*arguments, **kwargs)
         return run_blocking(coroutine)
 

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pyconsul_agent import Consul, Entry, sync
+from pyconsul_agent import Consul, Entry, LiveSettings, sync
 from pyconsul_agent.api.operations import Group
 from scripts.lib.reference import signatures
 
@@ -57,3 +57,11 @@ def test_read_returns_value_and_watch_returns_generator(kind, series):
     assert str(inspect.signature(kv.entry)) == "(key: 'str', **options: 'Unpack[ReadOptions]') -> 'Entry | None'"
     assert typing.get_origin(inspect.signature(kv.watch).return_annotation) is series
     assert typing.get_args(typing.get_type_hints(kv.watch)["return"])[0] == Entry | None
+
+
+@pytest.mark.parametrize(
+    ("method", "parameter"),
+    [(LiveSettings.__init__, "model"), (sync.LiveSettings.wait_until, "condition"), (sync.Service.__init__, "wrapped")],
+)
+def test_hints_of_generic_classes_resolve_at_run_time(method, parameter):
+    assert parameter in typing.get_type_hints(method)
