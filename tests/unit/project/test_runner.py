@@ -138,7 +138,7 @@ def run_as_old_python(script, path):
     return subprocess.run(command, cwd=ROOT, env={"PATH": str(path)}, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
+@pytest.mark.parametrize("script", ["scripts/bench", "scripts/cluster", "scripts/test"])
 @pytest.mark.parametrize("has_inactive_shim", [False, True])
 def test_old_python_names_the_version_that_is_needed(script, has_inactive_shim, tmp_path):
     if has_inactive_shim:
@@ -148,7 +148,7 @@ def test_old_python_names_the_version_that_is_needed(script, has_inactive_shim, 
     assert done.stderr == f"{script}: Python 3.15 or newer is needed; this is 3.9, and PATH has no python3.15\n"
 
 
-@pytest.mark.parametrize("script", ["scripts/cluster", "scripts/test"])
+@pytest.mark.parametrize("script", ["scripts/bench", "scripts/cluster", "scripts/test"])
 def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
     write_python(tmp_path, 'echo "3.15 runs $*"')
     done = run_as_old_python(script, tmp_path)
