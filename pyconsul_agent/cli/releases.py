@@ -127,7 +127,7 @@ def _reinstall_added(
     if not added_packages:
         return
     command = [*_pip(release), *added_packages]
-    error_prefix = f"pip cannot reinstall {', '.join(added_packages)}; specify a source with -with"
+    error_prefix = f"pip cannot reinstall {', '.join(added_packages)}; specify another version or source with -with"
     if keeps_dependencies:
         installed_versions = _versions(release)
         other_versions = {
