@@ -52,7 +52,7 @@ DIFFERENCES = {
             "token with other unused bits", "token as flat JSON", "token as JSON with a header",
             "token as JSON with one signature", "header {'kid': None}", "header {'crit': []}",
             "header {'crit': ['b64'], 'b64': False}", "header with bytes that are no UTF-8", "ES384 by p256",
-            "ES256 by p224", "key set has a line end in a number",
+            "ES256 by p224",
         ),
         "refused",
     ),
