@@ -211,10 +211,13 @@ class LoopThread:
         def cancel() -> None:
             self.loop.call_soon_threadsafe(lambda: started_tasks[0].cancel())
 
-        self.loop.call_soon_threadsafe(begin)
         if _is_in_trio():
+            self.loop.call_soon_threadsafe(begin)
             return await _await_in_trio(result_future, cancel)
+        # Wrap it first. If the other thread had already finished, the wrapper would be done at once, and this call
+        # would neither let the caller's other tasks run nor notice a pending cancellation.
         future = asyncio.wrap_future(result_future)
+        self.loop.call_soon_threadsafe(begin)
         try:
             return await asyncio.shield(future)
         except asyncio.CancelledError:
