@@ -4,6 +4,7 @@
  * same, also intercepts sleeping, and its clock_nanosleep fails where CPython sleeps until a monotonic time.) */
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -23,8 +24,8 @@ __attribute__((constructor)) static void map_offset(void) {
     offset = at;
 }
 
-static void add(struct timespec *at) {
-    double seconds = offset ? *offset : 0;
+static void shift(struct timespec *at, int direction) {
+    double seconds = offset ? direction * *offset : 0;
     long long nanoseconds = (long long)(seconds * 1e9) + at->tv_nsec;
     at->tv_sec += nanoseconds / 1000000000;
     at->tv_nsec = nanoseconds % 1000000000;
@@ -36,8 +37,15 @@ static void add(struct timespec *at) {
 
 int clock_gettime(clockid_t which, struct timespec *at) {
     int failed = (int)syscall(SYS_clock_gettime, which, at);
-    if (!failed && (which == CLOCK_REALTIME || which == CLOCK_REALTIME_COARSE)) add(at);
+    if (!failed && (which == CLOCK_REALTIME || which == CLOCK_REALTIME_COARSE)) shift(at, 1);
     return failed;
+}
+
+/* Some builds of CPython wait for a lock until a wall-clock time. The kernel knows only the real one. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until) {
+    struct timespec real = *until;
+    shift(&real, -1);
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &real);
 }
 
 int gettimeofday(struct timeval *restrict at, void *restrict zone) {
