@@ -65,7 +65,8 @@ def reader() -> dict[str, Any]:
 def terminal(home: Path) -> Iterator[subprocess.Popen[str]]:
     """Run the reader's shell, using our environment's base `python3`. Its child processes are stopped on exit."""
     environ = {name: value for name, value in os.environ.items() if not re.match("CONSUL_|PYTEST_|PYTHON|XDG_", name)}
-    environ |= {"HOME": str(home), "PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}"}
+    python_folder = Path(sys.base_prefix, "bin").resolve()  # a link in our home is closed to the reader
+    environ |= {"HOME": str(home), "PATH": f"{python_folder}:{os.environ['PATH']}"}
     environ["PIP_RETRIES"] = "10"
     environ["no_proxy"] = environ["NO_PROXY"] = "localhost,127.0.0.1,127.0.0.2,127.0.0.3,127.0.0.4"
     with subprocess.Popen(
