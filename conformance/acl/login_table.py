@@ -312,7 +312,8 @@ def _acl_request(agent, verb, path, body, token=""):
         with urllib.request.urlopen(request, timeout=30) as answer:
             return answer.status, json.load(answer)
     except urllib.error.HTTPError as error:
-        return error.code, None
+        with error:
+            return error.code, None
 
 
 def _verdict(agent, token, name, config, row, url):

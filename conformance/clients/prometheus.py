@@ -14,6 +14,7 @@ from http.client import HTTPException
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.parse import urlencode
 from urllib.request import urlopen
 
@@ -78,6 +79,9 @@ def query_api(path: str, *, address: str = ADDRESS, **arguments: str) -> Any:
     try:
         with urlopen(f"http://{address}:{PORT}/api/v1/{path}?{urlencode(arguments)}", timeout=5) as reply:
             return json.load(reply)["data"]
+    except HTTPError as error:
+        error.close()
+        return None
     except OSError, HTTPException, ValueError:
         return None
 

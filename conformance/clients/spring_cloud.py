@@ -7,6 +7,7 @@ import tempfile
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 from conformance.acl.calls import manage, ready
@@ -33,6 +34,9 @@ def query_app(path: str) -> Any:
     try:
         with urlopen(f"http://{ADDRESS}:{PORT}/{path}", timeout=FOLLOW_S) as reply:
             return json.load(reply)
+    except HTTPError as error:
+        with error:
+            return repr(error)
     except (OSError, HTTPException) as error:
         return repr(error)
 
