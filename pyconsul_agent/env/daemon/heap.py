@@ -27,6 +27,7 @@ UNFREEZE_EVERY_ROUNDS = 360
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 LARGE_BUFFER_BYTES = 512 * 1024
+REUSED_BUFFER_BYTES = 8 * 1024 * 1024
 SMALL_MEMORY_BYTES = 1024 * 1024 * 1024
 """Up to this memory limit, returning memory early is worth more page faults and collections."""
 
@@ -52,6 +53,8 @@ class HeapTuner:
             if limit_bytes is not None and limit_bytes <= SMALL_MEMORY_BYTES:
                 _map_large_buffers()
                 self._collect_after_cpu_s = 0.0
+            else:
+                _reuse_freed_buffers()
             await self._maintenance_loop()
         finally:
             gc.callbacks.remove(self._on_gc)
@@ -79,6 +82,16 @@ class HeapTuner:
             self._gc_started_s = time.thread_time()
         elif info["generation"] and time.thread_time() - self._gc_started_s > SLOW_GC_S:
             gc.freeze()
+
+
+def _reuse_freed_buffers() -> None:
+    """Let a large read use the memory of the one before it, instead of faulting in new pages.
+
+    glibc keeps as much free memory on top of its heap as twice the largest mapped buffer that was ever freed. If that
+    is one reply, the several buffers of a read can exceed it, and the heap shrinks and grows again for every request.
+    Freeing one larger buffer raises the threshold. Unlike `mallopt`, it leaves glibc free to raise it further.
+    """
+    bytes(REUSED_BUFFER_BYTES)
 
 
 def _map_large_buffers() -> None:

@@ -1,7 +1,8 @@
-"""Regular garbage collections follow the work that an agent does."""
+"""Regular garbage collections follow the work that an agent does, and large reads reuse freed memory."""
 
 import asyncio
 import os
+import platform
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -70,3 +71,30 @@ def test_frozen_garbage_is_freed_with_either_allocator(allocator):
     environ = {**os.environ, "PYTHONMALLOC": allocator}
     output = subprocess.check_output([sys.executable, "-c", THAW_PROGRAM], env=environ, cwd=ROOT, text=True)
     assert output.strip() == "freed"
+
+
+LARGE_READS_PROGRAM = """
+import asyncio, resource
+from pyconsul_agent.env.daemon import heap
+
+def faults_of_a_read():
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    buffers = [bytearray(1024 * 1024) for _ in range(6)]
+    return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
+
+async def main():
+    heap.read_memory_limit = lambda read: 4 * 1024**3
+    tuner = asyncio.create_task(heap.HeapTuner().run(lambda: asyncio.sleep(0)))
+    for _ in range(5):
+        await asyncio.sleep(0)
+    print([faults_of_a_read() for _ in range(4)][-1])
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
+def test_a_large_read_reuses_the_pages_of_the_one_before():
+    faults = subprocess.check_output([sys.executable, "-c", LARGE_READS_PROGRAM], cwd=ROOT, text=True)
+    assert int(faults) < 256, "fewer than the pages of one of its six buffers"
