@@ -1,9 +1,10 @@
-"""Finds out from a function's bytecode where an interrupt would keep a `finally` clause or `__exit__` from running."""
+"""Finds out from a function's bytecode where an interrupt is safe, and where it would skip the function's clean-up."""
 
 from __future__ import annotations
 
 import dis
 import functools
+import itertools
 from collections.abc import Iterator
 from types import CodeType
 
@@ -106,3 +107,14 @@ def fallible_offsets(code: CodeType) -> frozenset[int]:
         and not item.opname.startswith("CALL_INTRINSIC")
         and item.positions not in exit_positions
     )
+
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def handover_offsets(code: CodeType) -> frozenset[int]:
+    """Return the offsets at which a function starts or yields.
+
+    An exception there acts like one that its caller raises before the call, or throws into the generator.
+    """
+    instructions = list(dis.get_instructions(code))
+    start = next(second for first, second in itertools.pairwise(instructions) if first.opname == "RESUME")
+    return frozenset({start.offset, *(item.offset for item in instructions if item.opname == "YIELD_VALUE")})

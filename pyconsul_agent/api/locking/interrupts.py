@@ -18,7 +18,7 @@ from typing import Any
 
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.locking import blocks
-from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets
+from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets, handover_offsets
 from pyconsul_agent.api.locking.instruction_hooks import INSTRUCTION_HOOKS
 from pyconsul_agent.api.log import LOG
 
@@ -132,10 +132,7 @@ class ThreadBlock:
             frames = [block]  # a hook would only slow the clean-up down
         else:
             is_deferred = self._defer_for_fragile_code(frames)
-        # The standard library's waits return to their caller. Ours may be loops, such as the wait for another lock.
-        has_waited = self._deferred_polls >= DEFERRED_POLLS_MAX
-        spared_packages = FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES
-        codes = [frame.f_code for frame in frames if _frame_package(frame) not in spared_packages]
+        codes = [frame.f_code for frame in frames if not self._is_spared(frame) or self._is_entrance(frame)]
         if not INSTRUCTION_HOOKS.set(self._raise_if_safe, codes) and not self._has_warned:
             self._has_warned = True
             LOG.warning("the block of the lost lock %s keeps running: other tools use all of sys.monitoring", self._key)
@@ -147,8 +144,30 @@ class ThreadBlock:
         if block is None or self._exception_class is None:
             return
         frames = _stack_up_to(block, frame)
-        if frames and offset in fallible_offsets(frame.f_code) and not self._is_cleaning_up(frames, sys.exception()):
+        if frames and self._is_safe_point(frame, offset) and not self._is_cleaning_up(frames, sys.exception()):
             raise self._exception_class
+
+    def _is_safe_point(self, frame: FrameType, offset: int) -> bool:
+        """Return whether the instruction at `offset` may raise the interrupt.
+
+        Spared code usually returns to a hooked caller. But a builtin may stand between the two and repeat the call, as
+        in `list(pool.map(...))`, so that the caller runs no instruction until all the work is done. The outermost
+        spared function is therefore interrupted where it starts or yields.
+        """
+        if not self._is_spared(frame):
+            return offset in fallible_offsets(frame.f_code)
+        return self._is_entrance(frame) and offset in handover_offsets(frame.f_code)
+
+    def _is_spared(self, frame: FrameType) -> bool:
+        """Return whether a frame must not be interrupted partway through its work."""
+        # The standard library's waits return to their caller. Ours may be loops, such as the wait for another lock.
+        has_waited = self._deferred_polls >= DEFERRED_POLLS_MAX
+        return _frame_package(frame) in (FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES)
+
+    def _is_entrance(self, spared_frame: FrameType) -> bool:
+        """Return whether the block has called a spared frame from code that is not spared."""
+        caller = spared_frame.f_back
+        return spared_frame is not self._frame and caller is not None and not self._is_spared(caller)
 
     def _is_cleaning_up(self, frames: list[FrameType], error: BaseException | None) -> bool:
         """Return whether a thread is in `finally`, `__exit__` or other cleanup code, or is handling an interrupt.

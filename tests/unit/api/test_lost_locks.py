@@ -3,16 +3,18 @@
 import asyncio
 import contextlib
 import functools
+import itertools
 import queue
 import sys
 import threading
 import time
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Executor, Future, ThreadPoolExecutor, as_completed
 
 import pytest
 
 from pyconsul_agent import LockLost
 from pyconsul_agent.api.locking import interrupts, locks
+from pyconsul_agent.api.locking.blocks import walk_stack
 from pyconsul_agent.api.locking.instruction_hooks import TOOL_IDS
 from pyconsul_agent.api.locking.interrupts import LockInterrupt, ThreadBlock
 from tests.support.waiting import wait_for
@@ -369,6 +371,55 @@ def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
         finally:
             other.join()
     assert not items.mutex.locked()
+
+
+def collect_from_pool(futures):
+    pool = Executor()
+    pool.submit = lambda job, future: future
+    return list(pool.map(None, futures))
+
+
+def collect_as_completed(futures):
+    return set(as_completed(futures))
+
+
+def collect_results(futures):
+    return sum(map(Future.result, futures))
+
+
+def collect_from_queue(futures):
+    results = queue.Queue()
+    for future in futures:
+        future.add_done_callback(results.put)
+    return list(itertools.islice(iter(results.get, None), len(futures)))
+
+
+@pytest.mark.parametrize("collect", [collect_from_pool, collect_as_completed, collect_results, collect_from_queue])
+def test_a_builtin_that_loops_over_waits_stops_at_the_next_result(consul, looks, collect):
+    def is_waiting():
+        codes = [frame.f_code for frame in walk_stack(sys._current_frames()[holder])]
+        return codes[0] is threading.Condition.wait.__code__ and collect.__code__ in codes
+
+    def finish_one_after_the_loss():
+        wait_for(is_waiting, "the first wait")
+        lose(lock)
+        looks()
+        futures[0].set_result(1)
+        has_stopped = has_left.wait(PATIENCE_S)
+        for future in futures[1:]:
+            if not future.cancelled():
+                future.set_result(1)
+        return has_stopped
+
+    holder, lock, has_left = threading.get_ident(), consul.client.lock("job"), threading.Event()
+    futures = [Future() for _ in range(3)]
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(finish_one_after_the_loss)
+        with pytest.raises(LockLost), lock:
+            collect(futures)
+        has_left.set()
+        assert worker.result(), "it waited for the other results without the lock"
+    assert [future.cancelled() for future in futures[1:]] == [collect is collect_from_pool] * 2
 
 
 def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
