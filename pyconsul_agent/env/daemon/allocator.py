@@ -36,10 +36,7 @@ def choose_allocator() -> None:
         return
     if saved := os.environ.pop(SAVED_ENV_VAR, None):
         _finish_restart(saved)
-    else:
-        limit_bytes = read_memory_limit(RealFiles().read)
-        if limit_bytes is None or limit_bytes > MALLOC_LIMIT_BYTES_MAX:
-            return
+    elif (limit_bytes := read_memory_limit(RealFiles().read)) is not None and limit_bytes <= MALLOC_LIMIT_BYTES_MAX:
         _restart_if_needed()
     _share_one_heap()
 
@@ -80,7 +77,11 @@ def _read_process_name() -> str:
 
 
 def _share_one_heap() -> None:
-    """Let the thread that restores a snapshot reuse what the event loop has freed. glibc gives each its own heap."""
+    """Let all threads use one heap, whatever the limit.
+
+    glibc otherwise gives each thread its own. The thread that restores a snapshot could then not reuse what the event
+    loop has freed, and `malloc_trim` would not return the free memory on top of that thread's heap.
+    """
     import ctypes
 
     if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:

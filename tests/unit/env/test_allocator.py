@@ -1,6 +1,7 @@
-"""An agent with little memory restarts with an allocator that can reuse the memory of deleted rows."""
+"""An agent's threads share one heap. With little memory, it restarts with an allocator that reuses deleted rows."""
 
 import json
+import platform
 import subprocess
 import sys
 
@@ -67,3 +68,30 @@ def test_large_values_reuse_the_memory_of_deleted_rows_under_a_small_limit(
     assert report["command"] == ["consul", "agent"]
     assert report["is_optimized"] == (not options)
     assert dict(line.split("=", 1) for line in report["inherited"]) == variables
+
+
+WORKER_PROGRAM = """
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from pyconsul_agent.env import memory
+from pyconsul_agent.env.daemon import allocator
+
+def used_bytes():
+    memory.release_freed_memory()
+    return memory.read_anonymous_bytes(lambda path: Path(path).read_bytes())
+
+allocator.read_memory_limit = lambda read: None
+allocator.choose_allocator()
+bytes(16 * 1024 * 1024)  # as after one large reply
+with ThreadPoolExecutor(1) as worker:
+    worker.submit(int).result()
+    before = used_bytes()
+    worker.submit(lambda: len(bytearray(12 * 1024 * 1024))).result()
+    print(used_bytes() - before)
+"""
+
+
+@pytest.mark.gate
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="needs glibc's allocator")
+def test_memory_that_a_worker_has_freed_returns_to_the_system():
+    assert int(subprocess.check_output([sys.executable, "-c", WORKER_PROGRAM], cwd=ROOT)) < MIB
