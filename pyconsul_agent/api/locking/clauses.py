@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import functools
+import inspect
 import itertools
 from collections.abc import Iterator
 from types import CodeType
@@ -110,11 +111,15 @@ def fallible_offsets(code: CodeType) -> frozenset[int]:
 
 
 @functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
-def handover_offsets(code: CodeType) -> frozenset[int]:
-    """Return the offsets at which a function starts or yields.
+def start_offset(code: CodeType) -> int:
+    """Return the offset of a function's first statement. An exception there acts like one before the call."""
+    pairs = itertools.pairwise(dis.get_instructions(code))
+    return next(second.offset for first, second in pairs if first.opname == "RESUME")
 
-    An exception there acts like one that its caller raises before the call, or throws into the generator.
-    """
-    instructions = list(dis.get_instructions(code))
-    start = next(second for first, second in itertools.pairwise(instructions) if first.opname == "RESUME")
-    return frozenset({start.offset, *(item.offset for item in instructions if item.opname == "YIELD_VALUE")})
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def yield_offsets(code: CodeType) -> frozenset[int]:
+    """Return the offsets at which a generator yields. An exception there acts like one that is thrown into it."""
+    if not code.co_flags & inspect.CO_GENERATOR:
+        return frozenset()
+    return frozenset(item.offset for item in dis.get_instructions(code) if item.opname == "YIELD_VALUE")

@@ -18,7 +18,7 @@ from typing import Any
 
 from pyconsul_agent.api.errors import LockLost
 from pyconsul_agent.api.locking import blocks
-from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets, handover_offsets
+from pyconsul_agent.api.locking.clauses import fallible_offsets, finally_offsets, start_offset, yield_offsets
 from pyconsul_agent.api.locking.instruction_hooks import INSTRUCTION_HOOKS
 from pyconsul_agent.api.log import LOG
 
@@ -37,6 +37,8 @@ DEFERRED_POLLS_MAX = 100
 """How many times to postpone an interrupt while the thread is in code that an unexpected exception could corrupt."""
 FRAGILE_STANDARD_PACKAGES = frozenset({"threading", "queue", "logging", "contextlib", "importlib", "concurrent"})
 FRAGILE_PACKAGES = FRAGILE_STANDARD_PACKAGES | {"pyconsul_agent"}
+STANDARD_LOOPS = frozenset({"Executor.map", "Condition.wait_for"})
+"""Functions of those packages that may loop for any time without yielding, and change no shared state themselves."""
 CAUSES_MAX = 100
 
 _UNINTERRUPTIBLE_CODE: set[CodeType] = set()
@@ -132,7 +134,7 @@ class ThreadBlock:
             frames = [block]  # a hook would only slow the clean-up down
         else:
             is_deferred = self._defer_for_fragile_code(frames)
-        codes = [frame.f_code for frame in frames if not self._is_spared(frame) or self._is_entrance(frame)]
+        codes = [frame.f_code for frame in frames if self._safe_offsets(frame)]
         if not INSTRUCTION_HOOKS.set(self._raise_if_safe, codes) and not self._has_warned:
             self._has_warned = True
             LOG.warning("the block of the lost lock %s keeps running: other tools use all of sys.monitoring", self._key)
@@ -144,30 +146,30 @@ class ThreadBlock:
         if block is None or self._exception_class is None:
             return
         frames = _stack_up_to(block, frame)
-        if frames and self._is_safe_point(frame, offset) and not self._is_cleaning_up(frames, sys.exception()):
+        if frames and offset in self._safe_offsets(frame) and not self._is_cleaning_up(frames, sys.exception()):
             raise self._exception_class
 
-    def _is_safe_point(self, frame: FrameType, offset: int) -> bool:
-        """Return whether the instruction at `offset` may raise the interrupt.
+    def _safe_offsets(self, frame: FrameType) -> frozenset[int]:
+        """Return the offsets at which a frame may raise the interrupt.
 
-        Spared code usually returns to a hooked caller. But a builtin may stand between the two and repeat the call, as
-        in `list(pool.map(...))`, so that the caller runs no instruction until all the work is done. The outermost
-        spared function is therefore interrupted where it starts or yields.
+        It is not enough to wait until spared code returns to its caller. A builtin may stand between the two and repeat
+        the call, as in `list(iter(jobs.get, None))`, so a spared function is interrupted when other code starts it.
+        A spared generator is interrupted when it yields, before any of its consumers runs. Only then does the result of
+        `Executor.map` cancel its pending jobs, for which the pool would otherwise wait.
         """
+        code, caller = frame.f_code, frame.f_back
         if not self._is_spared(frame):
-            return offset in fallible_offsets(frame.f_code)
-        return self._is_entrance(frame) and offset in handover_offsets(frame.f_code)
+            return fallible_offsets(code)
+        if frame is self._frame or caller is None or self._is_spared(caller):
+            return yield_offsets(code)
+        return yield_offsets(code) | {start_offset(code)}
 
     def _is_spared(self, frame: FrameType) -> bool:
         """Return whether a frame must not be interrupted partway through its work."""
-        # The standard library's waits return to their caller. Ours may be loops, such as the wait for another lock.
+        # Any of our own waits may be a loop, such as the wait for another lock.
         has_waited = self._deferred_polls >= DEFERRED_POLLS_MAX
-        return _frame_package(frame) in (FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES)
-
-    def _is_entrance(self, spared_frame: FrameType) -> bool:
-        """Return whether the block has called a spared frame from code that is not spared."""
-        caller = spared_frame.f_back
-        return spared_frame is not self._frame and caller is not None and not self._is_spared(caller)
+        spared_packages = FRAGILE_STANDARD_PACKAGES if has_waited else FRAGILE_PACKAGES
+        return _frame_package(frame) in spared_packages and frame.f_code.co_qualname not in STANDARD_LOOPS
 
     def _is_cleaning_up(self, frames: list[FrameType], error: BaseException | None) -> bool:
         """Return whether a thread is in `finally`, `__exit__` or other cleanup code, or is handling an interrupt.

@@ -8,7 +8,7 @@ import queue
 import sys
 import threading
 import time
-from concurrent.futures import Executor, Future, ThreadPoolExecutor, as_completed
+from concurrent.futures import Executor, Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 
 import pytest
 
@@ -373,53 +373,88 @@ def test_thread_is_not_interrupted_inside_queue(consul, looks, monkeypatch):
     assert not items.mutex.locked()
 
 
-def collect_from_pool(futures):
+def map_over(futures, executor_class=ThreadPoolExecutor):
+    """Return what an executor's `map` returns if its jobs have these futures. No worker is started."""
+    pool, submitted = executor_class.__new__(executor_class), iter(futures)
+    pool.submit = lambda job, *arguments: next(submitted)
+    return pool.map(str, futures)
+
+
+def submit_all(inputs):
     pool = Executor()
-    pool.submit = lambda job, future: future
-    return list(pool.map(None, futures))
+    pool.submit = lambda job, *arguments: Future()
+    pool.map(str, inputs)
 
 
-def collect_as_completed(futures):
-    return set(as_completed(futures))
-
-
-def collect_results(futures):
-    return sum(map(Future.result, futures))
-
-
-def collect_from_queue(futures):
+def queued_results(futures):
     results = queue.Queue()
     for future in futures:
         future.add_done_callback(results.put)
-    return list(itertools.islice(iter(results.get, None), len(futures)))
+    return itertools.islice(iter(results.get, None), len(futures))
 
 
-@pytest.mark.parametrize("collect", [collect_from_pool, collect_as_completed, collect_results, collect_from_queue])
-def test_a_builtin_that_loops_over_waits_stops_at_the_next_result(consul, looks, collect):
+def loop_over(results):
+    for result in results:
+        str(result)
+
+
+def wait_for_all(futures):
+    def notify(future):
+        with changed:
+            changed.notify()
+
+    changed = threading.Condition()
+    for future in futures:
+        future.add_done_callback(notify)
+    with changed:
+        changed.wait_for(futures[-1].done)
+
+
+BATCHES_OF_POOLS = {
+    "list of threads' results": lambda futures: list(map_over(futures)),
+    "loop over threads' results": lambda futures: loop_over(map_over(futures)),
+    "list of processes' results": lambda futures: list(map_over(futures, ProcessPoolExecutor)),
+    "loop over processes' results": lambda futures: loop_over(map_over(futures, ProcessPoolExecutor)),
+    "one pool feeds another": lambda futures: submit_all(map_over(futures)),
+}
+OTHER_BATCHES = {
+    "as completed": lambda futures: set(as_completed(futures)),
+    "each result": lambda futures: list(map(Future.result, futures)),
+    "list from a queue": lambda futures: list(queued_results(futures)),
+    "a queue feeds a pool": lambda futures: submit_all(queued_results(futures)),
+    "condition": wait_for_all,
+}
+
+
+@pytest.mark.parametrize("batch", [*BATCHES_OF_POOLS, *OTHER_BATCHES])
+def test_a_batch_stops_at_its_next_result_and_a_pool_cancels_the_rest(consul, looks, batch):
     def is_waiting():
         codes = [frame.f_code for frame in walk_stack(sys._current_frames()[holder])]
-        return codes[0] is threading.Condition.wait.__code__ and collect.__code__ in codes
+        return codes[0] is threading.Condition.wait.__code__ and run_batch.__code__ in codes
 
     def finish_one_after_the_loss():
         wait_for(is_waiting, "the first wait")
         lose(lock)
         looks()
-        futures[0].set_result(1)
+        futures[0].set_result(["done"])
         has_stopped = has_left.wait(PATIENCE_S)
         for future in futures[1:]:
             if not future.cancelled():
-                future.set_result(1)
+                future.set_result(["done"])
         return has_stopped
 
     holder, lock, has_left = threading.get_ident(), consul.client.lock("job"), threading.Event()
-    futures = [Future() for _ in range(3)]
+    futures, run_batch = [Future() for _ in range(3)], (BATCHES_OF_POOLS | OTHER_BATCHES)[batch]
     with ThreadPoolExecutor(1) as pool:
         worker = pool.submit(finish_one_after_the_loss)
         with pytest.raises(LockLost), lock:
-            collect(futures)
+            try:
+                run_batch(futures)
+            finally:  # where a pool's `__exit__` would wait for the jobs
+                cancelled = [future.cancelled() for future in futures[1:]]
         has_left.set()
         assert worker.result(), "it waited for the other results without the lock"
-    assert [future.cancelled() for future in futures[1:]] == [collect is collect_from_pool] * 2
+    assert cancelled == [batch in BATCHES_OF_POOLS] * 2
 
 
 def test_loss_is_signaled_and_logged_without_interrupt(consul, caplog):
