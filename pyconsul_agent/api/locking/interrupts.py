@@ -37,8 +37,8 @@ DEFERRED_POLLS_MAX = 100
 """How many times to postpone an interrupt while the thread is in code that an unexpected exception could corrupt."""
 FRAGILE_STANDARD_PACKAGES = frozenset({"threading", "queue", "logging", "contextlib", "importlib", "concurrent"})
 FRAGILE_PACKAGES = FRAGILE_STANDARD_PACKAGES | {"pyconsul_agent"}
-STANDARD_LOOPS = frozenset({"Executor.map", "Condition.wait_for"})
-"""Functions of those packages that may loop for any time without yielding, and change no shared state themselves."""
+STANDARD_LOOPS = frozenset({"Executor.map", "wait", "as_completed", "Condition.wait_for"})
+"""Functions of those packages that run the block's iterable or predicate for any time, and lock only in `with`."""
 CAUSES_MAX = 100
 
 _UNINTERRUPTIBLE_CODE: set[CodeType] = set()

@@ -1,6 +1,7 @@
 """A lost lock stops its own block, and nothing else."""
 
 import asyncio
+import concurrent.futures
 import contextlib
 import functools
 import itertools
@@ -422,6 +423,8 @@ OTHER_BATCHES = {
     "each result": lambda futures: list(map(Future.result, futures)),
     "list from a queue": lambda futures: list(queued_results(futures)),
     "a queue feeds a pool": lambda futures: submit_all(queued_results(futures)),
+    "a queue feeds wait": lambda futures: concurrent.futures.wait(queued_results(futures)),
+    "a queue feeds as_completed": lambda futures: set(as_completed(queued_results(futures))),
     "condition": wait_for_all,
 }
 
