@@ -53,7 +53,7 @@ class Refresher:
         self._writer = SlotWriter(table, clock, log, on_evicted)
         self._outages = Outages(clock, log)
         self._leader_checks = LeaderChecks(caller, self._writer, self._outages, clock, rng, log)
-        self._subscriptions = Subscriptions(subscriber, self._writer, clock, rng, log, on_reply=self._accept)
+        self._subscriptions = Subscriptions(caller, subscriber, self._writer, clock, rng, log, on_reply=self._accept)
 
     async def close(self) -> None:
         """Stop the leader checks and the probes. The tasks that call `run` are cancelled by their owner."""

@@ -10,11 +10,11 @@ from typing import Any
 
 from pyconsul_agent.agent.cache.health_view import HealthView
 from pyconsul_agent.agent.cache.slots import REFRESH_WAIT_S, FetchSlot, SlotWriter
-from pyconsul_agent.agent.delegate import Subscriber
+from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.errors import DecodeError, NoServers, RPCError
+from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError
 from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 from pyconsul_agent.wire.subscribe import EVENT
@@ -37,11 +37,16 @@ STREAM_FAILURES_MAX = 3
 STREAM_PAUSE_S = 0.2
 
 
+class _Unconfirmed(Exception):
+    """A snapshot without proxies may stand for a denial."""
+
+
 class Subscriptions:
     """Subscribes for all entries of a cache, and passes each reply to `on_reply`."""
 
     def __init__(
         self,
+        caller: Caller,
         subscriber: Subscriber | None,
         writer: SlotWriter,
         clock: Clock,
@@ -50,6 +55,7 @@ class Subscriptions:
         *,
         on_reply: Callable[[FetchSlot, Any], None],
     ) -> None:
+        self._caller = caller
         self._subscriber = subscriber
         self._writer = writer
         self._clock = clock
@@ -83,7 +89,7 @@ class Subscriptions:
             started_at = self._clock.monotonic()
             try:
                 await self._consume_subscription(slot, view)
-            except TimeoutError, NoServers:
+            except TimeoutError, NoServers, _Unconfirmed:
                 return
             except NotOffered:
                 self._stream_retry_at = self._clock.monotonic() + STREAM_RETRY_S
@@ -102,7 +108,10 @@ class Subscriptions:
             await sleep(self._random.random() * backoff_s(failures, STREAM_PAUSE_S))
 
     async def _consume_subscription(self, slot: FetchSlot, view: HealthView) -> None:
-        """Subscribe, and pass on each reply. Raises TimeoutError if no snapshot arrives, RPCError or DecodeError."""
+        """Subscribe, and pass on each reply.
+
+        Raises TimeoutError if no snapshot arrives, `_Unconfirmed`, RPCError or DecodeError.
+        """
         assert self._subscriber is not None
         self._evict_when_unused(slot)
         try:
@@ -111,10 +120,14 @@ class Subscriptions:
                 aclosing(self._subscriber.subscribe(view.subscribe_request)) as messages,
             ):
                 async for message in messages:
-                    if not view.apply(EVENT.decode(message)):
+                    event = EVENT.decode(message)
+                    if not view.apply(event):
                         continue
+                    reply = view.reply()
+                    if event.end_of_snapshot and slot.request.connect and not reply.nodes:
+                        await self._confirm_access(slot)
                     limit.reschedule(None)
-                    self._on_reply(slot, view.reply())
+                    self._on_reply(slot, reply)
                     slot.retry_now.clear()
                     if slot.entry.gone:
                         return
@@ -122,6 +135,18 @@ class Subscriptions:
             if slot.idle_timer is not None:
                 slot.idle_timer.cancel()
                 slot.idle_timer = None
+
+    async def _confirm_access(self, slot: FetchSlot) -> None:
+        """Raise `_Unconfirmed` unless the same query succeeds as an RPC.
+
+        If a token may not read a service, a query for its proxies is denied, but a subscription only hides them.
+        Servers do not refuse it, because a Consul client would go on routing to the proxies that it knew before.
+        Only a server can tell the difference, since the token may have other permissions there than at this agent.
+        """
+        try:
+            await self._caller.call(slot.method, slot.request)
+        except ConsulError as error:
+            raise _Unconfirmed from error
 
     def _evict_when_unused(self, slot: FetchSlot) -> None:
         """Evict an entry once it has been unused for `STREAM_IDLE_S`. A change is no use."""

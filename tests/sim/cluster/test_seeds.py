@@ -37,6 +37,7 @@ WATCHER_REGRESSIONS = [
     794965069,  # a new leader lacks all KV commits before a restore
     794965113,  # a stale reader starts again on a follower that skipped a commit before a restore
     794965154,  # every comparison coincided with a periodic write of coordinates
+    388263743,  # a subscription at a client hid the proxies of an unreadable service instead of denying them
 ]
 
 

@@ -1,0 +1,91 @@
+"""A client agent denies a query for the proxies of an unreadable service, also if a subscription would serve it."""
+
+import asyncio
+import json
+
+import pytest
+
+from tests.sim.acl_support import NODES
+from tests.support.acl_cluster import denial, rule, simulate
+
+DENIED = (403, "Permission denied")
+PROXIES = "GET /v1/health/connect/db"
+PROXY = {
+    "Node": "nas",
+    "Address": "10.9.0.1",
+    "Service": {
+        "Service": "db-proxy",
+        "Kind": "connect-proxy",
+        "Port": 21000,
+        "Proxy": {"DestinationServiceName": "db"},
+    },
+}
+EVERY_SERVICE = NODES + rule("service_prefix", "", "read")
+ALL_BUT_DB = EVERY_SERVICE + rule("service", "db", "deny")
+
+
+@pytest.mark.parametrize("query", ["", "?cached", "?index=1", "?cached&index=1", "?cached&passing"])
+def test_every_way_to_read_is_denied(query):
+    async def scenario(site):
+        client = await site.client(await site.server())
+        await client.ok("PUT /v1/catalog/register", PROXY)
+        token = await client.token(ALL_BUT_DB)
+        for _ in range(2):
+            assert denial(await client.said(PROXIES + query, token=token)) == DENIED
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("token_ttl", ["1s", "1h"])
+def test_watcher_is_denied_as_soon_as_a_server_takes_its_permission_away(token_ttl):
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, acl={"token_ttl": token_ttl, "policy_ttl": token_ttl})
+        await server.ok("PUT /v1/catalog/register", PROXY)
+        token = await server.token(EVERY_SERVICE)
+        first = await client.ask(f"{PROXIES}?cached", token=token)
+        assert len(json.loads(first.body)) == 1
+        watcher = asyncio.ensure_future(client.said(f"{PROXIES}?index={first.headers['x-consul-index']}", token=token))
+        await asyncio.sleep(5)
+
+        await server.change(token, ALL_BUT_DB)
+        async with asyncio.timeout(2):
+            assert denial(await watcher) == DENIED
+
+        await server.change(token, EVERY_SERVICE)
+        assert len(await client.ok(f"{PROXIES}?cached", token=token)) == 1
+
+    simulate(scenario)
+
+
+def test_permission_in_the_clients_datacenter_does_not_count_in_another():
+    async def scenario(site):
+        server = await site.server()
+        await site.server("remote", datacenter="dc2", retry_join_wan=[server.node.ip])
+        client = await site.client(server)
+        policy = await server.ok("PUT /v1/acl/policy", {"Name": "dc1", "Rules": EVERY_SERVICE, "Datacenters": ["dc1"]})
+        token = (await server.ok("PUT /v1/acl/token", {"Policies": [{"ID": policy["ID"]}]}))["SecretID"]
+        assert await client.ok(f"{PROXIES}?cached", token=token) == []
+        assert await client.ok(f"{PROXIES}?cached&dc=dc2") == []
+        status, text = await client.said(f"{PROXIES}?cached&dc=dc2", token=token)
+        assert status == 403 and "lacks permission 'service:read'" in text
+
+    simulate(scenario)
+
+
+def test_readable_service_without_proxies_keeps_its_subscription():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server)
+        token = await server.token(EVERY_SERVICE)
+        first = await client.ask(f"{PROXIES}?cached", token=token)
+        assert (first.status, json.loads(first.body)) == (200, [])
+        watcher = asyncio.ensure_future(client.ask(f"{PROXIES}?index={first.headers['x-consul-index']}", token=token))
+        await asyncio.sleep(5)
+
+        await server.ok("PUT /v1/catalog/register", PROXY)
+        second = await watcher
+        assert len(json.loads(second.body)) == 1
+        assert second.headers["x-consul-query-backend"] == "streaming"
+
+    simulate(scenario)
