@@ -64,13 +64,15 @@ OVERFLOW_WARNING = (
 
 
 class CacheType[RequestT: QueryOptions, ReplyT](Record):
-    """A cacheable request type: its name in Consul, its RPC, and whether blocking queries keep it up to date."""
+    """A cacheable request type: its name, its RPC, and whether blocking queries keep it up to date."""
 
     name: str
     method: Method[RequestT, ReplyT]
     refreshed: bool = True
     public: bool = False
     """Whether the reply is the same for every token."""
+    confirms_access: bool = False
+    """Whether a subscription's empty snapshot is checked for a denial, which costs an RPC and is not cached."""
 
 
 DATACENTERS = CacheType("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
@@ -78,6 +80,8 @@ SERVICES = CacheType("catalog-list-services", CATALOG_LIST_SERVICES)
 SERVICE_NODES = CacheType("catalog-services", CATALOG_SERVICE_NODES)
 NODE_SERVICES = CacheType("node-services", CATALOG_NODE_SERVICES)
 HEALTH_NODES = CacheType("health-services", HEALTH_SERVICE_NODES)
+HEALTH_PROXIES = CacheType("health-connect", HEALTH_SERVICE_NODES, confirms_access=True)
+"""For callers that report a denial. DNS and the mesh treat it as no proxies, so they use `HEALTH_NODES`."""
 CA_ROOTS = CacheType("connect-ca-root", CONNECT_CA_ROOTS, public=True)
 QUERY_EXECUTE = CacheType("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
@@ -350,7 +354,8 @@ class Cache:
         slot = self._slots.get(key)
         if slot is None:
             entry, evicted_entries = self._table.add(key, now, is_refreshed=kind.refreshed)
-            slot = self._slots[key] = FetchSlot(entry, authorizer, kind.name, kind.method)
+            slot = FetchSlot(entry, authorizer, kind.name, kind.method, confirms_access=kind.confirms_access)
+            self._slots[key] = slot
             self._remove_slots(evicted_entries)
         if slot.task is None:
             slot.task_started_at = now

@@ -124,7 +124,7 @@ class Subscriptions:
                     if not view.apply(event):
                         continue
                     reply = view.reply()
-                    if event.end_of_snapshot and slot.request.connect and not reply.nodes:
+                    if event.end_of_snapshot and slot.confirms_access and not reply.nodes:
                         await self._confirm_access(slot)
                     limit.reschedule(None)
                     self._on_reply(slot, reply)

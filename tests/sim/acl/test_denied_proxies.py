@@ -5,6 +5,8 @@ import json
 
 import pytest
 
+from conformance.dns.replies import packet
+from pyconsul_agent.wire import dns
 from tests.sim.acl_support import NODES
 from tests.support.acl_cluster import denial, rule, simulate
 
@@ -87,5 +89,22 @@ def test_readable_service_without_proxies_keeps_its_subscription():
         second = await watcher
         assert len(json.loads(second.body)) == 1
         assert second.headers["x-consul-query-backend"] == "streaming"
+
+    simulate(scenario)
+
+
+def test_cached_dns_keeps_its_answer_for_an_unreadable_service_during_an_outage():
+    async def scenario(site):
+        server = await site.server()
+        await server.ok("PUT /v1/catalog/register", PROXY)
+        token = await server.token(ALL_BUT_DB)
+        client = await site.client(server, tokens={"default": token}, dns_config={"use_cache": True})
+        lookup = packet({"name": "db.connect.consul.", "type": "A"})
+        assert (await client.resolve(lookup)).rcode == dns.NXDOMAIN
+        assert denial(await client.said(f"{PROXIES}?cached", token=token)) == DENIED
+
+        server.node.kill()
+        await asyncio.sleep(60)
+        assert (await client.resolve(lookup)).rcode == dns.NXDOMAIN
 
     simulate(scenario)
