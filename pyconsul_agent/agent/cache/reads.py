@@ -64,15 +64,19 @@ OVERFLOW_WARNING = (
 
 
 class CacheType[RequestT: QueryOptions, ReplyT](Record):
-    """A cacheable request type: its name, its RPC, and whether blocking queries keep it up to date."""
+    """A cacheable request type: its name in Consul, its RPC, and whether blocking queries keep it up to date."""
 
     name: str
     method: Method[RequestT, ReplyT]
     refreshed: bool = True
     public: bool = False
     """Whether the reply is the same for every token."""
-    confirms_access: bool = False
-    """Whether a subscription's empty snapshot is checked for a denial, which costs an RPC and is not cached."""
+    reports_denial: bool = False
+    """Whether a denied query fails, even if a subscription has turned the denial into an empty list."""
+
+    def bypasses(self, entry: CacheEntry) -> bool:
+        """Return whether a server must answer instead of this entry."""
+        return self.reports_denial and entry.may_be_denied
 
 
 DATACENTERS = CacheType("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
@@ -80,8 +84,8 @@ SERVICES = CacheType("catalog-list-services", CATALOG_LIST_SERVICES)
 SERVICE_NODES = CacheType("catalog-services", CATALOG_SERVICE_NODES)
 NODE_SERVICES = CacheType("node-services", CATALOG_NODE_SERVICES)
 HEALTH_NODES = CacheType("health-services", HEALTH_SERVICE_NODES)
-HEALTH_PROXIES = CacheType("health-connect", HEALTH_SERVICE_NODES, confirms_access=True)
-"""For callers that report a denial. DNS and the mesh treat it as no proxies, so they use `HEALTH_NODES`."""
+HEALTH_NODES_OR_DENIAL = replace(HEALTH_NODES, reports_denial=True)
+"""The same entries, for HTTP. To DNS and the mesh, a denial means that there are no instances."""
 CA_ROOTS = CacheType("connect-ca-root", CONNECT_CA_ROOTS, public=True)
 QUERY_EXECUTE = CacheType("prepared-query", PREPARED_QUERY_EXECUTE, refreshed=False)
 
@@ -203,7 +207,7 @@ class Cache:
         now = self._clock.monotonic()
         self._remove_slots(self._table.expire(now))
         entry = self._table.find(key, now)
-        if entry is not None and entry.satisfies(request, now, first=True):
+        if entry is not None and entry.satisfies(request, now, first=True) and not kind.bypasses(entry):
             cached_result = _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
             if not entry.refreshed or entry.lost_contact_at is not None:  # the entry's age keeps changing
                 return cached_result
@@ -272,7 +276,7 @@ class Cache:
 
     def _is_current(self, entry: CacheEntry, rendering: LastRendering) -> bool:
         """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
-        if entry.rendering is not rendering or entry.lost_contact_at is not None:
+        if entry.rendering is not rendering or entry.lost_contact_at is not None or entry.may_be_denied:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
@@ -284,22 +288,24 @@ class Cache:
         kind: CacheType[RequestT, ReplyT],
         request: RequestT,
     ) -> CacheResult[ReplyT]:
-        """Wait for a fetch that satisfies `request`.
+        """Wait for a fetch that satisfies `request`, or ask a server if the entry is evicted or bypassed.
 
         `seen_version` is the last version that did not satisfy it, and `seen_corrections` was the entry's count then.
         """
         wait_s = wait_s_of(request)
         deadline = asyncio.get_running_loop().time() + wait_s
-        while True:
-            if slot.entry.has_lost(request.min_query_index):
+        entry = slot.entry
+        while not kind.bypasses(entry):
+            if entry.has_lost(request.min_query_index):
                 deadline = min(deadline, asyncio.get_running_loop().time() + LOST_INDEX_WAIT_S)
             try:
                 # A timeout needs a cached value to return. The first fetch relies on the RPC's own timeout.
-                async with timeout_at(deadline if slot.entry.valid else None):
+                async with timeout_at(deadline if entry.valid else None):
                     await slot.fetches.after(seen_version)
             except TimeoutError:
-                return _to_cache_result(slot.entry, hit=False)
-            entry = slot.entry
+                return _to_cache_result(entry, hit=False)
+            if kind.bypasses(entry):
+                break
             seen_version = slot.fetches.version
             now = self._clock.monotonic()
             if entry.satisfies(request, now, first=False) or entry.corrections != seen_corrections:
@@ -309,13 +315,14 @@ class Cache:
                     return _to_cache_result(entry, hit=True, age_s=entry.age_s(now))
                 raise _copy_error(entry.error)
             if entry.gone:
-                if kind.refreshed and request.min_query_index:
-                    reply = await self._refresher.wait_without_entry(kind.method, request, deadline)
-                else:
-                    reply = await self._caller.call(kind.method, without_wait(request))
-                if isinstance(reply, QueryMeta):
-                    self._note_served_index(entry.key, reply.index)
-                return CacheResult(reply, hit=False)
+                break
+        if kind.refreshed and request.min_query_index:
+            reply = await self._refresher.wait_without_entry(kind.method, request, deadline)
+        else:
+            reply = await self._caller.call(kind.method, without_wait(request))
+        if isinstance(reply, QueryMeta):
+            self._note_served_index(entry.key, reply.index)
+        return CacheResult(reply, hit=False)
 
     def _note_served_index(self, key: bytes, index: int) -> None:
         self._table.note_served_index(key, index)
@@ -354,8 +361,7 @@ class Cache:
         slot = self._slots.get(key)
         if slot is None:
             entry, evicted_entries = self._table.add(key, now, is_refreshed=kind.refreshed)
-            slot = FetchSlot(entry, authorizer, kind.name, kind.method, confirms_access=kind.confirms_access)
-            self._slots[key] = slot
+            slot = self._slots[key] = FetchSlot(entry, authorizer, kind.name, kind.method)
             self._remove_slots(evicted_entries)
         if slot.task is None:
             slot.task_started_at = now

@@ -23,21 +23,12 @@ REFRESH_WAIT_S = 600.0
 class FetchSlot:
     """An entry, its query and its tasks. `fetches` is notified after each fetch, and when the entry is evicted."""
 
-    def __init__(
-        self,
-        entry: CacheEntry,
-        authorizer: Authorizer | None,
-        kind: str,
-        method: Method[Any, Any],
-        *,
-        confirms_access: bool,
-    ) -> None:
+    def __init__(self, entry: CacheEntry, authorizer: Authorizer | None, kind: str, method: Method[Any, Any]) -> None:
         self.entry = entry
         self.rights = authorizer
         """The permissions that the token had when the entry was created. None if ACLs are disabled."""
         self.kind = kind
         self.method = method
-        self.confirms_access = confirms_access
         self.request: Any = None
         """The query as a stale read that does not block. Its task sets it."""
         self.task: asyncio.Task[None] | None = None

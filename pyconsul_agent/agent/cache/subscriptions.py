@@ -37,10 +37,6 @@ STREAM_FAILURES_MAX = 3
 STREAM_PAUSE_S = 0.2
 
 
-class _Unconfirmed(Exception):
-    """A snapshot without proxies may stand for a denial."""
-
-
 class Subscriptions:
     """Subscribes for all entries of a cache, and passes each reply to `on_reply`."""
 
@@ -89,7 +85,7 @@ class Subscriptions:
             started_at = self._clock.monotonic()
             try:
                 await self._consume_subscription(slot, view)
-            except TimeoutError, NoServers, _Unconfirmed:
+            except TimeoutError, NoServers:
                 return
             except NotOffered:
                 self._stream_retry_at = self._clock.monotonic() + STREAM_RETRY_S
@@ -108,10 +104,7 @@ class Subscriptions:
             await sleep(self._random.random() * backoff_s(failures, STREAM_PAUSE_S))
 
     async def _consume_subscription(self, slot: FetchSlot, view: HealthView) -> None:
-        """Subscribe, and pass on each reply.
-
-        Raises TimeoutError if no snapshot arrives, `_Unconfirmed`, RPCError or DecodeError.
-        """
+        """Subscribe, and pass on each reply. Raises TimeoutError if no snapshot arrives, RPCError or DecodeError."""
         assert self._subscriber is not None
         self._evict_when_unused(slot)
         try:
@@ -124,7 +117,9 @@ class Subscriptions:
                     if not view.apply(event):
                         continue
                     reply = view.reply()
-                    if event.end_of_snapshot and slot.confirms_access and not reply.nodes:
+                    if reply.nodes:
+                        slot.entry.may_be_denied = False
+                    elif event.end_of_snapshot and slot.request.connect:
                         await self._confirm_access(slot)
                     limit.reschedule(None)
                     self._on_reply(slot, reply)
@@ -137,7 +132,7 @@ class Subscriptions:
                 slot.idle_timer = None
 
     async def _confirm_access(self, slot: FetchSlot) -> None:
-        """Raise `_Unconfirmed` unless the same query succeeds as an RPC.
+        """Mark the entry unless the same query succeeds as an RPC.
 
         If a token may not read a service, a query for its proxies is denied, but a subscription only hides them.
         Servers do not refuse it, because a Consul client would go on routing to the proxies that it knew before.
@@ -145,8 +140,11 @@ class Subscriptions:
         """
         try:
             await self._caller.call(slot.method, slot.request)
-        except ConsulError as error:
-            raise _Unconfirmed from error
+        except ConsulError:  # the callers that report errors ask again, and get it themselves
+            slot.entry.may_be_denied = True
+            slot.fetches.notify()
+        else:
+            slot.entry.may_be_denied = False
 
     def _evict_when_unused(self, slot: FetchSlot) -> None:
         """Evict an entry once it has been unused for `STREAM_IDLE_S`. A change is no use."""

@@ -108,3 +108,55 @@ def test_cached_dns_keeps_its_answer_for_an_unreadable_service_during_an_outage(
         assert (await client.resolve(lookup)).rcode == dns.NXDOMAIN
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("has_proxy", [True, False])
+@pytest.mark.parametrize("first_interface", ["dns", "http"])
+def test_answer_that_one_interface_has_cached_serves_the_other_during_an_outage(first_interface, has_proxy):
+    async def scenario(site):
+        server = await site.server()
+        if has_proxy:
+            await server.ok("PUT /v1/catalog/register", PROXY)
+        token = await server.token(EVERY_SERVICE)
+        client = await site.client(server, tokens={"default": token}, dns_config={"use_cache": True})
+        lookup = packet({"name": "db.connect.consul.", "type": "A"})
+        await (client.resolve(lookup) if first_interface == "dns" else client.ok(f"{PROXIES}?cached", token=token))
+
+        server.node.kill()
+        await asyncio.sleep(60)
+        assert (await client.resolve(lookup)).rcode == (dns.NOERROR if has_proxy else dns.NXDOMAIN)
+        assert len(await client.ok(f"{PROXIES}?cached", token=token)) == int(has_proxy)
+
+    simulate(scenario)
+
+
+def test_answer_is_cached_again_once_the_permission_is_granted():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "1h"})
+        token = await server.token(ALL_BUT_DB)
+        assert denial(await client.said(f"{PROXIES}?cached", token=token)) == DENIED
+
+        await server.change(token, EVERY_SERVICE)
+        await asyncio.sleep(1)
+        server.node.kill()
+        assert await client.ok(f"{PROXIES}?cached", token=token) == []
+
+    simulate(scenario)
+
+
+def test_watcher_of_an_empty_list_is_denied_when_it_loses_its_permission():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, acl={"token_ttl": "1h", "policy_ttl": "1h"})
+        token = await server.token(EVERY_SERVICE)
+        first = await client.ask(f"{PROXIES}?cached", token=token)
+        watcher = asyncio.ensure_future(client.said(f"{PROXIES}?index={first.headers['x-consul-index']}", token=token))
+        await asyncio.sleep(5)
+
+        await server.change(token, ALL_BUT_DB)
+        async with asyncio.timeout(2):
+            assert denial(await watcher) == DENIED
+        assert denial(await client.said(f"{PROXIES}?cached", token=token)) == DENIED
+
+    simulate(scenario)
