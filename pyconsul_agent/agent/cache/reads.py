@@ -76,7 +76,7 @@ class CacheType[RequestT: QueryOptions, ReplyT](Record):
 
     def bypasses(self, entry: CacheEntry) -> bool:
         """Return whether a server must answer instead of this entry."""
-        return self.reports_denial and entry.may_be_denied
+        return self.reports_denial and entry.is_denied
 
 
 DATACENTERS = CacheType("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
@@ -276,7 +276,7 @@ class Cache:
 
     def _is_current(self, entry: CacheEntry, rendering: LastRendering) -> bool:
         """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
-        if entry.rendering is not rendering or entry.lost_contact_at is not None or entry.may_be_denied:
+        if entry.rendering is not rendering or entry.lost_contact_at is not None or entry.is_denied:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 

@@ -143,7 +143,7 @@ class Refresher:
             return 0
         finally:
             slot.retry_now.clear()
-        entry.may_be_denied = False
+        entry.is_denied = False
         self._accept(slot, reply)
         return max(1, index_of(reply))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable
-from contextlib import aclosing
+from contextlib import aclosing, suppress
 from typing import Any
 
 from pyconsul_agent.agent.cache.health_view import HealthView
@@ -14,7 +14,7 @@ from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.errors import ConsulError, DecodeError, NoServers, RPCError
+from pyconsul_agent.errors import DecodeError, NoServers, Refused, RPCError, TooManyCalls
 from pyconsul_agent.primitives.backoff import backoff_s
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
 from pyconsul_agent.wire.subscribe import EVENT
@@ -118,8 +118,8 @@ class Subscriptions:
                         continue
                     reply = view.reply()
                     if reply.nodes:
-                        slot.entry.may_be_denied = False
-                    elif event.end_of_snapshot and slot.request.connect:
+                        slot.entry.is_denied = False
+                    elif event.end_of_snapshot and slot.request.connect and slot.rights is not None:
                         await self._confirm_access(slot)
                     limit.reschedule(None)
                     self._on_reply(slot, reply)
@@ -132,19 +132,20 @@ class Subscriptions:
                 slot.idle_timer = None
 
     async def _confirm_access(self, slot: FetchSlot) -> None:
-        """Mark the entry unless the same query succeeds as an RPC.
+        """Mark the entry if a server denies the same query as an RPC. Raises RPCError if no server responds.
 
         If a token may not read a service, a query for its proxies is denied, but a subscription only hides them.
         Servers do not refuse it, because a Consul client would go on routing to the proxies that it knew before.
         Only a server can tell the difference, since the token may have other permissions there than at this agent.
         """
         try:
-            await self._caller.call(slot.method, slot.request)
-        except ConsulError:  # the callers that report errors ask again, and get it themselves
-            slot.entry.may_be_denied = True
+            with suppress(TooManyCalls):  # a rate limit must not hold up what the subscription has delivered
+                await self._caller.call(slot.method, slot.request)
+        except Refused:
+            slot.entry.is_denied = True
             slot.fetches.notify()
         else:
-            slot.entry.may_be_denied = False
+            slot.entry.is_denied = False
 
     def _evict_when_unused(self, slot: FetchSlot) -> None:
         """Evict an entry once it has been unused for `STREAM_IDLE_S`. A change is no use."""

@@ -87,8 +87,8 @@ class CacheEntry(MutableRecord, eq=False):
     """The index that callers had before the entry was evicted, until it is reached or the leader has responded."""
     corrections: int = 0
     """How often the rows have changed without a higher index. That also ends the wait of a blocking query."""
-    may_be_denied: bool = False
-    """Whether the value is a subscription's empty list, and the same query has failed as an RPC."""
+    is_denied: bool = False
+    """Whether the value is a subscription's empty list, and a server has denied the same query as an RPC."""
     weight: int = BYTES_PER_ENTRY
     error: ConsulError | None = None
     fetched_at: float = 0.0

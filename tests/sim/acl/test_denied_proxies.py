@@ -160,3 +160,16 @@ def test_watcher_of_an_empty_list_is_denied_when_it_loses_its_permission():
         assert denial(await client.said(f"{PROXIES}?cached", token=token)) == DENIED
 
     simulate(scenario)
+
+
+def test_empty_lists_are_cached_although_the_rate_limit_is_exceeded():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, limits={"rpc_rate": 1, "rpc_max_burst": 20})
+        token = await server.token(EVERY_SERVICE)
+        for cache_status in ("MISS", "HIT"):
+            for number in range(40):
+                reply = await client.ask(f"{PROXIES}{number}?cached", token=token)
+                assert (reply.status, reply.headers.get("x-cache")) == (200, cache_status)
+
+    simulate(scenario)
