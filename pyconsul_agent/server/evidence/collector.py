@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.env.base import Clock
@@ -35,6 +37,7 @@ class EvidenceCollector:
         self.headroom: Headroom | None = None
         self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
         self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
+        self.wants_to_leave: Callable[[], bool] = lambda: False
 
     def start(self, tasks: TaskOwner) -> None:
         """Start both probes. Raft must have started."""
@@ -47,6 +50,7 @@ class EvidenceCollector:
             durable_index=self._raft.durable_index,
             links=self.links.links(),
             headroom=self.headroom,
+            wants_to_leave=self.wants_to_leave(),
             commits_stalled=self._raft.is_leader and self.commits.stopwatch.stalled_s(self._now()) > 0,
         )
         return replace(self._raft.position(), evidence=evidence)

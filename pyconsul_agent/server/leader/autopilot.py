@@ -13,7 +13,7 @@ from typing import Protocol
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.errors import ConsulError
+from pyconsul_agent.errors import CannotBeSpared, ConsulError
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.pool import RPCPool, ServerAddress
 from pyconsul_agent.serf.consul import ServerInfo
@@ -28,6 +28,7 @@ from pyconsul_agent.server.leader.server_health import (
     removable_servers,
 )
 from pyconsul_agent.server.membership.directory import servers_by_id
+from pyconsul_agent.server.membership.sparing import Voters
 from pyconsul_agent.server.protocols import Membership
 from pyconsul_agent.state import system
 from pyconsul_agent.state.store import Store
@@ -98,6 +99,7 @@ class Autopilot:
         self._has_sessions = has_sessions
         self._server_states: dict[str, ServerState] = {}
         self._server_errors: dict[str, str] = {}
+        self._leaver_ids: list[str] = []
         self._running_since = 0.0
         self._wake = asyncio.Event()
         self.on_evaluated: Callable[[], None] = lambda: None
@@ -112,6 +114,28 @@ class Autopilot:
         """Schedule an early check for dead servers, because a server has joined."""
         self._wake.set()
 
+    def voters(self) -> Voters:
+        """Return what this server knows about the voters. It need not be the leader."""
+        known_servers = servers_by_id(self._members(), self._datacenter)
+        return Voters(self._membership.configuration()[0], known_servers, self._config())
+
+    async def remove_departed(self, server_id: str) -> None:
+        """Remove a server that has left, after a dead voter that would cost the quorum. Raises CannotBeSpared."""
+        await self._make_dispensable(server_id)
+        await self._membership.remove_server(server_id)
+
+    async def _make_dispensable(self, server_id: str) -> None:
+        """Remove the dead voter, if any, that keeps the others from having a quorum without this server."""
+        current = self.voters()
+        living_ids = [self._own_id, *filter(self._raft.is_replica, (peer.id for peer in current.staying(server_id)))]
+        try:
+            obstacle = current.obstacle(server_id, living_ids)
+        except CannotBeSpared:
+            return  # no removal would help. The server's own check, or Raft, refuses to go on
+        if obstacle is not None:
+            self._log.warn("removing a dead server from raft, because another one leaves", address=obstacle.address)
+            await self._membership.remove_server(obstacle.id)
+
     async def run(self) -> None:
         """Evaluate and promote servers every 2 s, and remove dead ones every 10 s and after an addition or promotion.
 
@@ -123,6 +147,8 @@ class Autopilot:
         try:
             while True:
                 await self._try_change(partial(self._promote, await self._update_server_states()))
+                for server_id in self._leaver_ids:
+                    await self._try_change(partial(self._make_dispensable, server_id))
                 now = self._clock.monotonic()
                 if now >= next_removal_at or self._wake.is_set():
                     self._wake.clear()
@@ -141,6 +167,9 @@ class Autopilot:
         self._server_errors = {}
         responses = await asyncio.gather(*(self._fetch_stats(known_servers[server_id]) for server_id in server_ids))
         stats_by_id = {id_: stats for id_, stats in zip(server_ids, responses, strict=True) if stats is not None}
+        self._leaver_ids = [
+            id_ for id_, stats in stats_by_id.items() if stats.evidence and stats.evidence.wants_to_leave
+        ]
         config = self._config()
         old_states = self._server_states
         self._server_states = evaluate_servers(
