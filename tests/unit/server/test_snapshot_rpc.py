@@ -77,6 +77,7 @@ class Raft:
         self.leader_address, self.is_leader, self.last_contact_s = leader, is_leader, 0.0 if is_leader else 0.02
         self.restored, self.scratches, self.sources, self.done = [], [], [], []
         self.problem = None
+        self.has_caught_up = True
         self.hold = None
 
     def scratch(self):

@@ -1,6 +1,7 @@
 """Snapshots in whole clusters: any agent saves and restores, everybody sees it, and the leader's duties begin anew."""
 
 import asyncio
+import gzip
 import json
 
 import pytest
@@ -85,4 +86,44 @@ def test_leader_crash_during_restore_leaves_consistent_state():
         await example.cluster.stop()
 
     with World(5) as world:
+        world.run(scenario(world))
+
+
+@pytest.mark.gate
+def test_stale_snapshot_has_every_applied_write_or_is_refused():
+    async def save(example):
+        status, body = await exchange(example, "server1", "GET", "/v1/snapshot?stale")
+        return status, gzip.decompress(body) if status == 200 else body
+
+    async def scenario(world):
+        example = await Example(world).up()
+        survivor, *others = example.cluster.servers
+        await example.put("server1", "orders/monday", "1")
+        await example.equal()
+        assert (await save(example))[0] == 200  # Raft's newest snapshot lacks the next write
+        await example.put("server1", "orders/tuesday", "2")
+        await example.equal()
+        for node in others:
+            node.kill()
+        await asyncio.sleep(30)
+        await survivor.stop()
+        survivor.start()
+        await asyncio.sleep(10)
+        status, text = await save(example)
+        assert status == 500 and b"`cluster recover`" in text and b"`operator recover`" in text
+
+        saving = asyncio.ensure_future(save(example))  # it waits for the election
+        others[0].start()
+        status, state = await saving
+        assert status == 200 and b"orders/tuesday" in state
+
+        await example.put("server1", "orders/friday", "3")
+        await example.equal("server1", others[0].name)
+        others[0].kill()
+        await asyncio.sleep(30)
+        status, state = await save(example)
+        assert status == 200 and b"orders/friday" in state
+        await example.cluster.stop()
+
+    with World(3) as world:
         world.run(scenario(world))
