@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import select
+import socket
+import struct
 import sys
 
 from pyconsul_agent.env.platforms import IS_UNIX
@@ -21,6 +23,18 @@ def has_unread_input(transport: asyncio.BaseTransport) -> bool:
 def has_peer_closed(transport: asyncio.BaseTransport) -> bool:
     """Return whether the peer has closed its sending side, even if data before that is still unread."""
     return _has_event(transport, "POLLRDHUP")
+
+
+def has_peer_reset(transport: asyncio.BaseTransport) -> bool:
+    """Return whether the connection is gone. After the peer's half-close, the event loop no longer looks."""
+    return transport.is_closing() or _has_event(transport, "POLLHUP")
+
+
+def reset_on_close(transport: asyncio.BaseTransport) -> None:
+    """Make any close reset the connection, also the kernel's after this process has been killed."""
+    sock = transport.get_extra_info("socket")
+    if IS_UNIX and hasattr(sock, "fileno"):
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
 
 
 def unacknowledged_bytes(transport: asyncio.BaseTransport) -> int:

@@ -145,6 +145,7 @@ class ServerEvidence(GoStruct):
     """The recent connection attempts to other servers by ID: an error, or an empty string for success."""
     commits_stalled: bool = wire("CommitsStalled", default=False)
     headroom: Headroom | None = newer_field("Headroom", default=None)
+    disk_free_bytes: int | None = newer_field("DiskFreeBytes", default=None)
     wants_to_leave: bool = newer_field("WantsToLeave", default=False)
     """Whether the server waits to leave until the other voters have a quorum without it."""
 

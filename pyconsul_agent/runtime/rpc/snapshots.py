@@ -2,6 +2,9 @@
 
 The caller sends a SnapshotRequest, followed by the archive for a restore, and half-closes. The server responds with a
 SnapshotResponse, followed by the archive for a save. Archives are streamed, so neither side holds one in memory.
+
+A restore must not start once its sender has left (`aio.senders`). After the half-close, only a reset can say so. Each
+agent that forwards a restore therefore resets its own connection when its sender leaves.
 """
 
 from __future__ import annotations
@@ -9,12 +12,15 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 from pyconsul_agent.aio.log import Log
+from pyconsul_agent.aio.senders import Sender, current_sender, set_sender, while_sender_waits
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.errors import ConnectionLost, ConsulError, DecodeError, RPCError
+from pyconsul_agent.env.socket_state import has_peer_reset, reset_on_close
+from pyconsul_agent.errors import ConnectionLost, ConsulError, DecodeError, RPCError, WriteAbandoned
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.mux import close_writer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
@@ -53,6 +59,7 @@ class SnapshotPort:
             head, body_start = await _read_head(reader)
         request = msgpack.decode(SnapshotRequest, head)
         body = _read_pieces(reader, body_start)
+        set_sender(partial(has_peer_reset, writer.transport))
         try:
             response = await self._handler(request, body)
         except ConsulError as error:
@@ -88,8 +95,13 @@ async def call(
     failures: list[ConsulError] = []
     handed_over = False
     try:
-        send_task = tasks.start_task(_send(writer, request, archive, failures), f"snapshot to {server}")
-        head, body_start = await _read_response(reader, send_task, failures)
+        if request.op != SAVE:
+            reset_on_close(writer.transport)
+        send_task = tasks.start_task(
+            _send(writer, request, archive, current_sender(), failures), f"snapshot to {server}"
+        )
+        async with while_sender_waits():
+            head, body_start = await _read_response(reader, send_task, failures)
         response = msgpack.decode(SnapshotResponse, head)
         if response.error:
             raise RPCError(response.error)
@@ -100,6 +112,8 @@ async def call(
             await close_writer(writer)
 
         return SnapshotAnswer(response, ArchiveStream(_read_pieces(reader, body_start), close))
+    except WriteAbandoned:
+        raise RPCError("the client has closed its connection, so a restore that has not begun is dropped") from None
     except DecodeError as error:
         raise RPCError(f"failed to decode response: {error}") from error
     except OSError as error:
@@ -108,12 +122,17 @@ async def call(
         raise RPCError("failed to decode response: i/o timeout") from None
     finally:
         if not handed_over:
+            writer.transport.abort()
             await tasks.close()
             await close_writer(writer)
 
 
 async def _send(
-    writer: asyncio.StreamWriter, request: SnapshotRequest, archive: Archive, failures: list[ConsulError]
+    writer: asyncio.StreamWriter,
+    request: SnapshotRequest,
+    archive: Archive,
+    sender: Sender | None,
+    failures: list[ConsulError],
 ) -> None:
     head = msgpack.encode(request)
     if request.op == SAVE and isinstance(writer.transport, TLSLayer):
@@ -126,6 +145,8 @@ async def _send(
         if request.op != SAVE:
             async for chunk in archive:
                 await _write(writer, chunk)
+            if sender is not None and sender.has_hung_up():
+                raise WriteAbandoned
         if writer.can_write_eof():
             writer.write_eof()
     except ConnectionLost:

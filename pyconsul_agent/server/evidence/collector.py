@@ -18,6 +18,9 @@ from pyconsul_agent.server.membership.directory import ServerDirectory
 from pyconsul_agent.structs.operator import Headroom, RaftStats, ServerEvidence
 from pyconsul_agent.structs.raft import Server
 
+MEASUREMENT_TTL_S = 6.0
+"""The disk is measured every 2 s. An older result is not reported."""
+
 
 class EvidenceCollector:
     """Owns the commit probe and the link probe of one server."""
@@ -34,7 +37,9 @@ class EvidenceCollector:
         self._own_id = config.node_id
         self._raft = raft
         self._now = clock.monotonic
-        self.headroom: Headroom | None = None
+        self._headroom: Headroom | None = None
+        self._disk_free_bytes: int | None = None
+        self._measured_at = 0.0
         self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
         self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
         self.wants_to_leave: Callable[[], bool] = lambda: False
@@ -44,12 +49,19 @@ class EvidenceCollector:
         tasks.keep_running(self.commits.run, "health data collection")
         tasks.keep_running(self.links.run, "health data collection")
 
+    def note_resources(self, headroom: Headroom | None, disk_free_bytes: int | None) -> None:
+        """Take the quota's newest measurement."""
+        self._headroom = headroom
+        self._disk_free_bytes = disk_free_bytes
+        self._measured_at = self._now()
+
     def stats(self) -> RaftStats:
         """Return the response to `Status.RaftStats`."""
         evidence = ServerEvidence(
             durable_index=self._raft.durable_index,
             links=self.links.links(),
-            headroom=self.headroom,
+            headroom=self._headroom,
+            disk_free_bytes=self._disk_free_bytes if self._now() - self._measured_at < MEASUREMENT_TTL_S else None,
             wants_to_leave=self.wants_to_leave(),
             commits_stalled=self._raft.is_leader and self.commits.stopwatch.stalled_s(self._now()) > 0,
         )

@@ -100,6 +100,7 @@ class ServerState(Record):
     awaited: AwaitedEntry | None = None
     commits_stalled: bool = False
     headroom: Headroom | None = None
+    disk_free_bytes: int | None = None
     links: Mapping[str, str] | None = None
     """The server's link check results (see `ServerEvidence`).
 
@@ -237,6 +238,7 @@ def _evaluate_server(
         awaited=awaited_entry,
         commits_stalled=evidence is not None and evidence.commits_stalled,
         headroom=None if evidence is None else evidence.headroom,
+        disk_free_bytes=None if evidence is None else evidence.disk_free_bytes,
         links=None if evidence is None else evidence.links or {},
     )
 

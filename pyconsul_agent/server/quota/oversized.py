@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 
 from pyconsul_agent.budget.cache_budget import MIB
 from pyconsul_agent.errors import RPCError
+from pyconsul_agent.raft.quorum import quorum_size
+from pyconsul_agent.runtime.raft.snapshot_files import FREE_SPACE_DIVISOR
+from pyconsul_agent.server.leader.server_health import LEADER, ServerState
 from pyconsul_agent.server.quota.resources import QUOTA_KEY
 from pyconsul_agent.server.quota.usage import size_text
 from pyconsul_agent.state.row_sizes import KEY_OVERHEAD_BYTES, key_size
@@ -42,4 +45,22 @@ def snapshot_too_large(room_bytes: int) -> RPCError:
     return RPCError(
         f"nothing was restored, because the snapshot's state takes more than the {size_text(room_bytes)} of memory "
         f"that the leader has free beside its current state. Give the servers more memory ({OFF_SWITCH})"
+    )
+
+
+def snapshot_without_room(servers: Iterable[ServerState], state_bytes: int) -> RPCError | None:
+    """Return the error for a snapshot that no quorum could store. A voter that reports no measurement has room."""
+    needed_bytes = FREE_SPACE_DIVISOR * state_bytes
+    voters = [server for server in servers if server.has_vote]
+    full_disks = [
+        f"{server.name} has {size_text(server.disk_free_bytes)}"
+        for server in voters
+        if server.role != LEADER and server.disk_free_bytes is not None and server.disk_free_bytes < needed_bytes
+    ]
+    responding_count = sum(not server.no_response_reason for server in voters)
+    if not full_disks or responding_count - len(full_disks) >= quorum_size(len(voters)):
+        return None
+    return RPCError(
+        f"nothing was restored, because a quorum of the servers needs {size_text(needed_bytes)} of free disk space "
+        f"to receive the snapshot: {', '.join(full_disks)}. Free some space there ({OFF_SWITCH})"
     )

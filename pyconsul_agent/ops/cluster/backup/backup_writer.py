@@ -7,14 +7,12 @@ from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
 
-from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.supervisor import is_cancelling
 from pyconsul_agent.aio.timeouts import timeout
-from pyconsul_agent.env.base import Env, Files
+from pyconsul_agent.env.base import Env, Files, Worker
 from pyconsul_agent.ops.cluster.backup.backup_directory import BackupDirectory
 from pyconsul_agent.ops.cluster.backup.backup_retention import Retention
-from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.server.agreed_time import AgreedTime
+from pyconsul_agent.ops.cluster.backup.stall_guard import StallGuard
 from pyconsul_agent.server.core import Core
 from pyconsul_agent.wire import backup
 from pyconsul_agent.wire.snapshot import write_archive
@@ -26,18 +24,19 @@ BEFORE_RESTORE_RETENTION = Retention(retain=5)
 
 
 class BackupWriter:
-    """Saves backups into one directory, one at a time."""
+    """Saves backups into one directory, one at a time. With a `guard`, a save fails if that directory hangs."""
 
     def __init__(
-        self, env: Env, raft: RaftNode, agreed_time: AgreedTime, log: Log, folder: BackupDirectory, retention: Retention
+        self, core: Core, folder: BackupDirectory, retention: Retention, guard: StallGuard | None = None
     ) -> None:
-        self._env = env
-        self._raft = raft
-        self._agreed_time = agreed_time
+        self._env = core.env
+        self._raft = core.raft
+        self._agreed_time = core.agreed_time
+        self._guard = guard
         self._folder = folder
         self._retention = retention
-        self._log = log.named("backup")
-        self.worker = env.blocking.worker("backups", may_abandon=True)
+        self._log = core.log.named("backup")
+        self.worker = guard or _make_worker(core.env)
         """The thread for every access to the directory, which may be on a share that hangs."""
         self._state_bytes = 0
 
@@ -52,6 +51,8 @@ class BackupWriter:
         source = await self._raft.open_snapshot()
         try:
             self._state_bytes = size = source.meta.size
+            if self._guard is not None:
+                self._guard.size_bytes = size
             content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
             extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
             if public_key is not None:
@@ -84,16 +85,19 @@ class BackupWriter:
             is_awaited = False
 
 
+def _make_worker(env: Env) -> Worker:
+    return env.blocking.worker("backups", may_abandon=True)
+
+
 async def save_before_restore(core: Core, directory: str, owner: str, *, public_key: bytes | None) -> str:
     """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError.
 
     These files have their own names and retention, so that regular backups do not displace them. They may use the
-    disk's reserve, since a restore is often urgent.
+    disk's reserve, since a restore is often urgent. For the same reason, a directory that hangs is soon given up.
     """
-    folder = pre_restore_directory(core.env.files, directory, owner, "snap" if public_key is None else "backup")
-    return await BackupWriter(core.env, core.raft, core.agreed_time, core.log, folder, BEFORE_RESTORE_RETENTION).save(
-        public_key
-    )
+    guard = StallGuard(_make_worker(core.env), core.env.files, directory)
+    folder = pre_restore_directory(guard.files, directory, owner, "snap" if public_key is None else "backup")
+    return await BackupWriter(core, folder, BEFORE_RESTORE_RETENTION, guard).save(public_key)
 
 
 def pre_restore_directory(files: Files, directory: str, owner: str, extension: str) -> BackupDirectory:

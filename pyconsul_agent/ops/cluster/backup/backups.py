@@ -50,7 +50,7 @@ class Backups:
         self._path = path
         self._owner = series.owner
         self._folder = BackupDirectory(env.files, path, f"{self._owner}.backup")
-        self._writer = BackupWriter(env, core.raft, core.agreed_time, core.log, self._folder, retention)
+        self._writer = BackupWriter(core, self._folder, retention)
         self._started_at = self._now()
         self._saved_at: float | None = None
         self._saved_generation = 0

@@ -28,7 +28,7 @@ def make_writer(env, files, folder, time):
     raft = SimpleNamespace(open_snapshot=AsyncMock(return_value=source))
     directory = BackupDirectory(files, str(folder), "n1-0.backup", reserve_bytes=0)
     clock = SimpleNamespace(estimate_s=lambda: time)
-    return BackupWriter(env, raft, clock, Mock(), directory, Retention(retain=5))
+    return BackupWriter(Mock(env=env, raft=raft, agreed_time=clock), directory, Retention(retain=5))
 
 
 @pytest.mark.parametrize("operation", ["make_dirs", "append", "read_parts", "rename"])
