@@ -178,6 +178,11 @@ class MessageReader[HeaderT]:
         return len(self._buffer) + (0 if self._partial_value is None else self._partial_value.tell())
 
     @property
+    def header(self) -> HeaderT | None:
+        """The header of the message whose body is incomplete."""
+        return self._header
+
+    @property
     def is_mid_message(self) -> bool:
         """Whether a partial message is buffered."""
         return bool(self._buffer) or self._header is not None or self._partial_value is not None

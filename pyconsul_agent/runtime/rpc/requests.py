@@ -10,8 +10,9 @@ from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.budget.large_reads import LargeReads, Reader
 from pyconsul_agent.budget.peer_quotas import PeerQuotas
+from pyconsul_agent.budget.uploads import Upload, Uploads
 from pyconsul_agent.env.base import Address
-from pyconsul_agent.errors import DecodeError, RaftError, RPCError, as_rpc_error
+from pyconsul_agent.errors import DecodeError, RaftError, RPCError, UploadsOverloaded, as_rpc_error
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.methods import is_bulk_read
 from pyconsul_agent.wire import netrpc
@@ -52,7 +53,8 @@ class RPCLimits(Record):
 class RequestProcessor:
     """The request handling and limits that all connections and streams of a port share."""
 
-    def __init__(self, limits: RPCLimits, log: Log, large_reads: LargeReads) -> None:
+    def __init__(self, limits: RPCLimits, log: Log, large_reads: LargeReads, uploads: Uploads) -> None:
+        self.uploads = uploads
         self.large_reads = large_reads
         self.limits = limits
         self.log = log
@@ -74,15 +76,23 @@ class RequestProcessor:
     ) -> None:
         """Serve requests until the caller closes its side. Raises DecodeError or TimeoutError.
 
+        Also raises UploadsOverloaded, after it has refused an incomplete request. Nothing more can be read then.
+
         If `data` is given, return as soon as the requests that begin in it have been served.
         """
         messages = MessageReader(RequestHeader, body_bytes_max=self.limits.body_bytes_max)
         while first_bytes := data or await read():
             messages.feed(first_bytes)
             while messages.is_mid_message:
-                header, body = messages.next() or await self._read_rest(messages, read)
-                with Reader(self.large_reads) as reader:
-                    outcome = await self.answer(service, header.method, body, peer)
+                with Upload(self.uploads) as upload, Reader(self.large_reads) as reader:
+                    try:
+                        header, body = await self._read_request(messages, read, upload)
+                    except UploadsOverloaded as error:
+                        if messages.header is not None:
+                            await write(netrpc.encode_error(messages.header, str(error), error.error_code))
+                        raise
+                    outcome = await self.answer(service, header.method, body, peer, upload)
+                    del body
                     outcome = reserve_reply(reader, header.method, outcome)
                     if isinstance(outcome, bytes):
                         await write(netrpc.encode_response(header, outcome))
@@ -92,26 +102,43 @@ class RequestProcessor:
             if data:
                 return
 
-    async def _read_rest(self, messages: MessageReader[RequestHeader], read: Read) -> tuple[RequestHeader, bytes]:
+    async def _read_request(
+        self, messages: MessageReader[RequestHeader], read: Read, upload: Upload
+    ) -> tuple[RequestHeader, bytes]:
+        if (request := messages.next()) is not None:
+            return request
+
+        def end() -> None:
+            upload.resize(0)
+            if not limit.expired():
+                limit.reschedule(0)
+
         counted_bytes = 0
         try:
-            async with timeout(self.limits.request_timeout_s):
+            async with timeout(self.limits.request_timeout_s) as limit:
                 while (request := messages.next()) is None:
                     self._incomplete_bytes += messages.buffered - counted_bytes
                     counted_bytes = messages.buffered
                     if self._incomplete_bytes > self.limits.incomplete_bytes_max:
                         raise DecodeError("too many bytes in incomplete requests")
+                    upload.resize(2 * counted_bytes)  # the scanner has a copy
+                    upload.note_arriving(end)
                     data = await read()
                     if not data:
                         raise DecodeError("the caller closed the stream in the middle of a request")
                     messages.feed(data)
         finally:
             self._incomplete_bytes -= counted_bytes
+            upload.note_arrived()
         return request
 
-    async def answer(self, service: RequestDispatcher, method: str, body: bytes, peer: Address) -> bytes | RPCError:
-        """Return the encoded reply, or the error to send instead."""
+    async def answer(
+        self, service: RequestDispatcher, method: str, body: bytes, peer: Address, upload: Upload | None = None
+    ) -> bytes | RPCError:
+        """Return the encoded reply, or the error to send instead. A large body needs an `upload`."""
         try:
+            if upload is not None:
+                upload.resize(len(body))
             return await service.serve(method, body, peer)
         except (RPCError, RaftError) as error:
             return as_rpc_error(error)

@@ -17,8 +17,9 @@ from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.budget.large_reads import LargeReads
 from pyconsul_agent.budget.peer_quotas import PeerQuotas
+from pyconsul_agent.budget.uploads import Uploads
 from pyconsul_agent.env.base import STREAM_BUFFER_BYTES, Address, Clock, Listener, Net, peer_address, stream_protocol
-from pyconsul_agent.errors import ConnectionLost, DecodeError
+from pyconsul_agent.errors import ConnectionLost, DecodeError, UploadsOverloaded
 from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, close_writer
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
@@ -57,6 +58,7 @@ class RPCServer:
         datacenter: str = "",
         anonymous: RequestDispatcher | None = None,
         large_reads: LargeReads | None = None,
+        uploads: Uploads | None = None,
     ) -> None:
         """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
         self._on_accepted = accepted
@@ -81,7 +83,7 @@ class RPCServer:
         self._listener: Listener | None = None
         self.limit_log = LimitLog(clock.monotonic, log.warn, "connection limit reached")
         self._connections = PeerQuotas(self._limits.connections_max, self._limits.connections_per_client_max)
-        self._request_processor = RequestProcessor(self._limits, log, large_reads or LargeReads())
+        self._request_processor = RequestProcessor(self._limits, log, large_reads or LargeReads(), uploads or Uploads())
 
     @property
     def connection_count(self) -> int:
@@ -168,7 +170,7 @@ class RPCServer:
                 await self._serve_protocol(connection, peer)
         except TimeoutError:
             self._log.debug("timed out reading a message", peer=text)
-        except (asyncio.IncompleteReadError, ConnectionLost, OSError) as error:
+        except (asyncio.IncompleteReadError, ConnectionLost, OSError, UploadsOverloaded) as error:
             self._log.debug("RPC connection lost", peer=text, error=str(error))
         except DecodeError as error:
             self._log.error("malformed RPC message", peer=text, error=str(error))

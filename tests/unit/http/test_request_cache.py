@@ -410,6 +410,9 @@ class Parsing:
 
     on_body_start = on_stream_end = on_body_overflow = send_continue
 
+    def reserve_body(self, head, size):
+        pass
+
     def body_stream(self):
         return BodyStream(lambda: None, lambda: None)
 

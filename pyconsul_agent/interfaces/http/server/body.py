@@ -10,6 +10,8 @@ from pyconsul_agent.errors import ConnectionLost, ConsulError
 
 BUFFERED_BYTES_MAX = 256 * 1024
 """The buffer size above which reading from the client pauses until the handler catches up."""
+STREAM_BYTES_MAX = 2 * BUFFERED_BYTES_MAX
+"""The most that a stream holds: its buffer, and one more read."""
 BODY_ERROR_PREFIX = "failed to read the request body: "
 
 
