@@ -31,6 +31,11 @@ class Subscriber(Protocol):
         Raises NotOffered if no server supports subscriptions, or GRPCError with the status that ended the stream.
         """
 
+    async def call_for_subscription[RequestT, ReplyT](
+        self, method: Method[RequestT, ReplyT], request: RequestT
+    ) -> None:
+        """Make a call that completes a subscription. Like that, it does not count against the agent's rate limit."""
+
 
 class Snapshotter(Protocol):
     """Saves and restores the state of the cluster."""

@@ -18,7 +18,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.cache.refresh import Refresher
 from pyconsul_agent.agent.cache.slots import FetchSlot
-from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS, CacheEntry, CacheLimits, CacheTable, LastRendering
+from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS, Access, CacheEntry, CacheLimits, CacheTable, LastRendering
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.aio.defects import log_failure
 from pyconsul_agent.aio.log import Log
@@ -76,7 +76,7 @@ class CacheType[RequestT: QueryOptions, ReplyT](Record):
 
     def bypasses(self, entry: CacheEntry) -> bool:
         """Return whether a server must answer instead of this entry."""
-        return self.reports_denial and entry.is_denied
+        return self.reports_denial and entry.access is not Access.ALLOWED
 
 
 DATACENTERS = CacheType("catalog-datacenters", CATALOG_LIST_DATACENTERS, refreshed=False)
@@ -276,7 +276,7 @@ class Cache:
 
     def _is_current(self, entry: CacheEntry, rendering: LastRendering) -> bool:
         """Return whether an entry still has the value that `rendering` belongs to, and is still being refreshed."""
-        if entry.rendering is not rendering or entry.lost_contact_at is not None or entry.is_denied:
+        if entry.rendering is not rendering or entry.lost_contact_at is not None or entry.access is not Access.ALLOWED:
             return False
         return self._table.find(entry.key, self._clock.monotonic()) is entry
 
@@ -320,6 +320,8 @@ class Cache:
             reply = await self._refresher.wait_without_entry(kind.method, request, deadline)
         else:
             reply = await self._caller.call(kind.method, without_wait(request))
+        if entry.access is Access.UNKNOWN:  # a denial stays, because it may be newer than this reply
+            slot.set_access(Access.ALLOWED)
         if isinstance(reply, QueryMeta):
             self._note_served_index(entry.key, reply.index)
         return CacheResult(reply, hit=False)

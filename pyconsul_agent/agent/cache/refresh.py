@@ -18,7 +18,7 @@ from pyconsul_agent.agent.cache.outages import FailedRead, Outages, interruptibl
 from pyconsul_agent.agent.cache.schedule import RefreshSchedule
 from pyconsul_agent.agent.cache.slots import FetchSlot, SlotWriter, index_of
 from pyconsul_agent.agent.cache.subscriptions import Subscriptions
-from pyconsul_agent.agent.cache.table import CacheEntry, CacheTable
+from pyconsul_agent.agent.cache.table import Access, CacheEntry, CacheTable
 from pyconsul_agent.agent.delegate import Caller, Subscriber
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep
@@ -53,7 +53,7 @@ class Refresher:
         self._writer = SlotWriter(table, clock, log, on_evicted)
         self._outages = Outages(clock, log)
         self._leader_checks = LeaderChecks(caller, self._writer, self._outages, clock, rng, log)
-        self._subscriptions = Subscriptions(caller, subscriber, self._writer, clock, rng, log, on_reply=self._accept)
+        self._subscriptions = Subscriptions(subscriber, self._writer, clock, rng, log, on_reply=self._accept)
 
     async def close(self) -> None:
         """Stop the leader checks and the probes. The tasks that call `run` are cancelled by their owner."""
@@ -143,7 +143,6 @@ class Refresher:
             return 0
         finally:
             slot.retry_now.clear()
-        entry.is_denied = False
         self._accept(slot, reply)
         return max(1, index_of(reply))
 
@@ -155,9 +154,10 @@ class Refresher:
         read = FailedRead(slot.entry, partial(self._caller.call, slot.method, slot.request), slot.retry_now)
         await self._outages.wait((slot.datacenter, "servers"), read, span_s)
 
-    def _accept(self, slot: FetchSlot, reply: Any) -> None:
+    def _accept(self, slot: FetchSlot, reply: Any, access: Access = Access.ALLOWED) -> None:
         """Store the reply to a stale read, unless that might take the entry's callers back in time."""
         entry = slot.entry
+        slot.set_access(access)
         if not entry.refreshed or max(1, index_of(reply)) >= max(entry.index, entry.awaited_index):
             slot.end_leader_check()
             entry.awaited_index = 0

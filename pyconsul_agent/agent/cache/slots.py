@@ -8,7 +8,7 @@ from typing import Any
 
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.agent.cache.health_view import can_be_streamed
-from pyconsul_agent.agent.cache.table import CacheEntry, CacheTable
+from pyconsul_agent.agent.cache.table import Access, CacheEntry, CacheTable
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.notifier import Notifier
 from pyconsul_agent.env.base import Clock
@@ -50,6 +50,12 @@ class FetchSlot:
     def is_streamable(self) -> bool:
         """Whether a subscription can serve the query."""
         return self.method is HEALTH_SERVICE_NODES and can_be_streamed(self.request)
+
+    def set_access(self, access: Access) -> None:
+        """Mark the entry with a server's verdict. Callers that must report a denial then stop waiting for it."""
+        self.entry.access = access
+        if access is not Access.ALLOWED:
+            self.fetches.notify()
 
     def end_leader_check(self) -> None:
         """Stop asking the leader about an older reply."""

@@ -8,6 +8,7 @@ is evicted first.
 
 from __future__ import annotations
 
+import enum
 import random
 from collections import OrderedDict
 from collections.abc import Callable, Hashable, Mapping
@@ -67,6 +68,15 @@ class LastRendering:
         return self._body
 
 
+class Access(enum.Enum):
+    """What a server says to the query as an RPC. A subscription delivers an empty list instead of a denial."""
+
+    ALLOWED = enum.auto()
+    DENIED = enum.auto()
+    UNKNOWN = enum.auto()
+    """A server's rate limit has refused the RPC."""
+
+
 class CacheEntry(MutableRecord, eq=False):
     """One cached reply. `value` is meaningless until `valid` is set. `error`, if set, is newer than the value."""
 
@@ -87,8 +97,7 @@ class CacheEntry(MutableRecord, eq=False):
     """The index that callers had before the entry was evicted, until it is reached or the leader has responded."""
     corrections: int = 0
     """How often the rows have changed without a higher index. That also ends the wait of a blocking query."""
-    is_denied: bool = False
-    """Whether the value is a subscription's empty list, and a server has denied the same query as an RPC."""
+    access: Access = Access.ALLOWED
     weight: int = BYTES_PER_ENTRY
     error: ConsulError | None = None
     fetched_at: float = 0.0

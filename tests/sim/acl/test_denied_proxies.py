@@ -2,10 +2,13 @@
 
 import asyncio
 import json
+from unittest.mock import patch
 
 import pytest
 
 from conformance.dns.replies import packet
+from pyconsul_agent.client.node import ClientNode
+from pyconsul_agent.errors import TooManyCalls
 from pyconsul_agent.wire import dns
 from tests.sim.acl_support import NODES
 from tests.support.acl_cluster import denial, rule, simulate
@@ -171,5 +174,33 @@ def test_empty_lists_are_cached_although_the_rate_limit_is_exceeded():
             for number in range(40):
                 reply = await client.ask(f"{PROXIES}{number}?cached", token=token)
                 assert (reply.status, reply.headers.get("x-cache")) == (200, cache_status)
+
+    simulate(scenario)
+
+
+def test_denials_are_reported_although_the_rate_limit_is_exceeded():
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server, limits={"rpc_rate": 1, "rpc_max_burst": 20})
+        token = await server.token(ALL_BUT_DB)
+        while (await client.ask("GET /v1/kv/other", token=token)).status != 429:
+            continue
+        assert (await client.ask(f"{PROXIES}?cached", token=token)).status in (403, 429)
+        await asyncio.sleep(20)
+        assert denial(await client.said(f"{PROXIES}?cached", token=token)) == DENIED
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("may_read", [False, True])
+def test_empty_list_that_no_server_could_confirm_is_cached_only_once_one_has(may_read):
+    async def scenario(site):
+        server = await site.server()
+        client = await site.client(server)
+        token = await server.token(EVERY_SERVICE if may_read else ALL_BUT_DB)
+        with patch.object(ClientNode, "call_for_subscription", side_effect=TooManyCalls("rate limit exceeded")):
+            replies = [await client.ask(f"{PROXIES}?cached", token=token) for _ in range(2)]
+        expected = [(200, "MISS"), (200, "HIT")] if may_read else [(403, None)] * 2
+        assert [(reply.status, reply.headers.get("x-cache")) for reply in replies] == expected
 
     simulate(scenario)
