@@ -6,13 +6,14 @@ import asyncio
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any
 
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
 from pyconsul_agent.agent.mesh.central_config import CentralConfig
 from pyconsul_agent.agent.mesh.proxy_health import Resources, with_new_health
 from pyconsul_agent.agent.mesh.proxy_watch import ProxySources, ProxyWatch
+from pyconsul_agent.agent.mesh.standby import Standbys
 from pyconsul_agent.agent.services.local import LocalState
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import timeout
@@ -65,6 +66,7 @@ class Discovery:
         central_config: CentralConfig | None,
         tokens: TokenResolver,
         sources: ProxySources,
+        standbys: Standbys,
         log: Log,
         on_served: Callable[[str], None],
     ) -> None:
@@ -73,6 +75,7 @@ class Discovery:
         self.state = state
         self.central = central_config
         self.sources = sources
+        self.standbys = standbys
         self.log = log
         now = asyncio.get_running_loop().time
         self.rejections = OnceLog(now, log.error, "got error response from envoy proxy")
@@ -219,6 +222,7 @@ class _ProxyStream:
         self._exposed_service_id = ""
         """The service whose checks this proxy exposes."""
         self.is_authorized = False
+        self._while_authorized = ExitStack()
         self._waiting_since: float | None = None
         """The time since which no snapshot could be built, or None if the stream is not waiting for one."""
 
@@ -257,6 +261,7 @@ class _ProxyStream:
                 await self._respond(send, is_review=is_review)
         finally:
             self._discovery.state.unwatch(self._service_changed)
+            self._while_authorized.close()
             self._reset_hold()
             receive_task.cancel()
             await self._watch.close()
@@ -272,6 +277,8 @@ class _ProxyStream:
             return
         if is_review or not self.is_authorized:
             self._discovery.on_served(self.proxy_id)
+        if not self.is_authorized:
+            self._while_authorized.enter_context(self._discovery.standbys.serving(self.proxy_id, self._token))
         self.is_authorized = True
         if is_review:
             self._review_count += 1

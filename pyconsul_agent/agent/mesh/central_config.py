@@ -155,8 +155,9 @@ class CentralConfig:
                     self._log.warn("Cannot read central configuration", service=service.id, error=logged_error)
                 index = 0
                 failures = failures + 1
-                # A denial may persist, so the proxy must not keep waiting with outdated intentions.
-                if isinstance(error, Refused):
+                # A denial may persist, so the proxy must not keep waiting with outdated intentions. Nor need one that
+                # was registered again wait for the end of an outage.
+                if isinstance(error, Refused) or registration.defaults is not None:
                     self._apply_defaults(registration)
             else:
                 index = max(defaults.index, 1)

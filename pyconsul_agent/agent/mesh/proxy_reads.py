@@ -101,14 +101,25 @@ class ProxyReads:
     round, the agent would do nothing else, so changes are batched for a while after a large round.
     """
 
-    def __init__(self, cache: Cache, datacenter: str, proxy_id: str, on_change: Callable[[], None], log: Log) -> None:
+    def __init__(
+        self,
+        cache: Cache,
+        datacenter: str,
+        proxy_id: str,
+        on_change: Callable[[], None],
+        log: Log,
+        *,
+        is_standby: bool = False,
+    ) -> None:
+        """With `is_standby`, no Envoy waits for the reads, so their failures are no cause for a warning."""
+        self._task_name = f"{'standby' if is_standby else 'proxy'} {proxy_id}"
+        self._log_failure = log.debug if is_standby else log.warn
         self._cache = cache
         self._datacenter = datacenter
         self._proxy_id = proxy_id
         self._notify = on_change
         self._debounce_timer: asyncio.TimerHandle | None = None
         self._has_changes = False
-        self._log = log
         self._watches: dict[Hashable, tuple[LatestResult[Any], asyncio.Task[None]]] = {}
         self._tasks = TaskOwner(log)
         self._round_requests: dict[Hashable, bool] = {}
@@ -215,7 +226,12 @@ class ProxyReads:
         async def after(last_value: T | None) -> T:
             if last_value is not None:
                 await sleep(QUERY_POLL_S)
-            return (await self._cache.get(kind, replace(request, max_query_time=BLOCKING_WAIT))).value
+            try:
+                return (await self._cache.get(kind, replace(request, max_query_time=BLOCKING_WAIT))).value
+            except OUTAGE_ERRORS:
+                if last_value is not None:
+                    raise
+            return (await self._cache.get(kind, replace(request, max_age=duration(0)))).value  # of any age
 
         return self.follow(
             cache_key(kind, request),
@@ -245,7 +261,7 @@ class ProxyReads:
         if key not in self._watches:
             result: LatestResult[T] = LatestResult(what=description)
             coroutine = self._run(key, result, fetch_next, is_local=is_local)
-            task = self._tasks.start_task(coroutine, f"proxy {self._proxy_id}: {description}")
+            task = self._tasks.start_task(coroutine, f"{self._task_name}: {description}")
             task.add_done_callback(partial(self._on_watch_ended, key))
             self._watches[key] = result, task
         result, task = self._watches[key]
@@ -270,7 +286,9 @@ class ProxyReads:
                 if isinstance(error, UnknownToken):
                     self._on_change()  # the stream will end and log the error once
                 elif cause != logged_cause and not isinstance(error, NoServers):
-                    self._log.warn("Cannot read data for a proxy", proxy=self._proxy_id, data=result.what, error=cause)
+                    self._log_failure(
+                        "Cannot read data for a proxy", proxy=self._proxy_id, data=result.what, error=cause
+                    )
                 self._updated_requests.add(key)
                 result.failures += 1
                 result.error = cause
