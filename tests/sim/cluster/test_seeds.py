@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.sim import __main__ as simulate
-from tests.support import journal_run
+from tests.support import journal_run, operator_run
 from tests.support.tiers import fresh_seeds, seed_params
 from tests.support.watching import paths
 from tests.support.watching.run import outcome
@@ -29,6 +29,13 @@ def test_example_cluster_keeps_invariants_over_tls(seed):
 @pytest.mark.parametrize("seed", seed_params([634631994, 634632013], LONG, long=300))
 def test_journal_readers_receive_each_change_once(seed):
     assert journal_run.run_seed(seed).total()
+
+
+@pytest.mark.parametrize(
+    "seed", [*seed_params([1], pytest.mark.gate, long=0), *seed_params(range(2, 5), HEAVY, long=200)]
+)
+def test_operators_commands_do_what_they_report(seed):
+    assert operator_run.run_seed(seed).total()
 
 
 WATCHER_REGRESSIONS = [

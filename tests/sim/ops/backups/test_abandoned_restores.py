@@ -7,38 +7,18 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.runtime.raft.driver import RaftNode
-from pyconsul_agent.sim.env import SimBlocking
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.cluster_support import run_example
+from tests.support.operator_run import Share
 
 pytestmark = pytest.mark.gate
 
 
-class Share:
-    """Delays each job of the threads that access the backups."""
-
-    def __init__(self, monkeypatch):
-        self.delay_s = 0.0
-        make_worker = SimBlocking.worker
-
-        def worker(blocking, name, **options):
-            inner = make_worker(blocking, name, **options)
-
-            async def delayed(function):
-                waited_s = 0.0
-                while waited_s < self.delay_s:
-                    await asyncio.sleep(0.1)
-                    waited_s += 0.1
-                return await inner(function)
-
-            return delayed if name == "backups" else inner
-
-        monkeypatch.setattr(SimBlocking, "worker", worker)
-
-
 @pytest.fixture
-def share(monkeypatch):
-    return Share(monkeypatch)
+def share():
+    share = Share()
+    with share.mounted():
+        yield share
 
 
 def agent_name(run, role):
