@@ -146,6 +146,8 @@ class ServerEvidence(GoStruct):
     commits_stalled: bool = wire("CommitsStalled", default=False)
     headroom: Headroom | None = newer_field("Headroom", default=None)
     disk_free_bytes: int | None = newer_field("DiskFreeBytes", default=None)
+    backup_keys: tuple[bytes, ...] | None = newer_field("BackupKeys", default=None, keep_empty=True)
+    """The public keys of its backups without enrollment, or None if it has not read them."""
     wants_to_leave: bool = newer_field("WantsToLeave", default=False)
     """Whether the server waits to leave until the other voters have a quorum without it."""
 

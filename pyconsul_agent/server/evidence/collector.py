@@ -42,6 +42,7 @@ class EvidenceCollector:
         self._measured_at = 0.0
         self.commits = CommitProbe(raft, clock, log, has_disk=bool(config.data_dir))
         self.links = LinkProbe(self._peers, directory, RPCPool(dialer, clock, log), clock)
+        self.backup_keys: tuple[bytes, ...] | None = ()
         self.wants_to_leave: Callable[[], bool] = lambda: False
 
     def start(self, tasks: TaskOwner) -> None:
@@ -62,6 +63,7 @@ class EvidenceCollector:
             links=self.links.links(),
             headroom=self._headroom,
             disk_free_bytes=self._disk_free_bytes if self._now() - self._measured_at < MEASUREMENT_TTL_S else None,
+            backup_keys=self.backup_keys,
             wants_to_leave=self.wants_to_leave(),
             commits_stalled=self._raft.is_leader and self.commits.stopwatch.stalled_s(self._now()) > 0,
         )

@@ -21,7 +21,7 @@ ARCHIVE = b"".join(write_archive(SnapshotMeta(id="1-7-1", index=7, term=1, size=
 @pytest.fixture(autouse=True)
 def files(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    backup = b"".join(encrypt_archive([ARCHIVE], public_key_of(bytes(32)), os.urandom(32), os.urandom))
+    backup = b"".join(encrypt_archive([ARCHIVE], [public_key_of(bytes(32))], os.urandom(32), os.urandom))
     keys = {"key": encode_keys([bytes(32)]), "other": encode_keys([bytes(range(32))])}
     for name, data in {"backup": backup, "cut": backup[:-1], **keys}.items():
         (tmp_path / name).write_bytes(data)

@@ -23,7 +23,7 @@ FORMAT_1 = base64.b64decode(
 
 
 def make_backup(*archive):
-    return list(encrypt_archive(archive, public_key_of(KEY), os.urandom(32), os.urandom))
+    return list(encrypt_archive(archive, [public_key_of(KEY)], os.urandom(32), os.urandom))
 
 
 @pytest.mark.parametrize("size", [0, 1, BLOCK_BYTES - 1, BLOCK_BYTES, 2 * BLOCK_BYTES + 1])
@@ -45,7 +45,7 @@ def test_public_key_cannot_decrypt():
 
 def test_newer_backup_format_raises_decode_error():
     with pytest.raises(DecodeError, match="a later release"):
-        list(decrypt_backup([b"pyconsul backup 3\n", bytes(200)], [KEY]))
+        list(decrypt_backup([b"pyconsul backup 4\n", bytes(200)], [KEY]))
 
 
 def test_block_tampering_is_detected_despite_valid_checksum():
@@ -82,3 +82,16 @@ def test_damaged_key_file_is_rejected(data):
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le"])
 def test_windows_encoded_key_file_is_accepted(encoding):
     assert decode_keys(encode_keys([KEY, OTHER]).decode().replace("\n", "\r\n").encode(encoding)) == [KEY, OTHER]
+
+
+def test_each_of_several_keys_opens_a_backup_and_every_changed_byte_is_noticed():
+    keys = [bytes([number]) * 32 for number in range(1, 4)]
+    data = b"".join(encrypt_archive([b"state"], list(map(public_key_of, keys)), os.urandom(32), os.urandom))
+    assert [b"".join(decrypt_backup([data], [OTHER, key])) for key in keys] == [b"state"] * 3
+    with pytest.raises(DecodeError, match="another key"):
+        list(decrypt_backup([data], [OTHER]))
+    for position in range(len(data)):
+        changed = data[:position] + bytes([data[position] ^ 1]) + data[position + 1 :]
+        for damaged in (changed, data[:position]):
+            with pytest.raises(DecodeError):
+                list(decrypt_backup([damaged], keys[1:2]))

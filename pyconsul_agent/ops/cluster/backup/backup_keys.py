@@ -193,10 +193,10 @@ class BackupKeyEndpoints(RPCService):
         """Encrypt all later backups to the public key in `subject`."""
         try:
             public_key = bytes.fromhex(request.subject)
-            # A trial encryption also rejects low-order keys.
-            next(backup.encrypt_archive([], public_key, bytes(backup.KEY_BYTES), bytes))
         except ValueError:
-            raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`") from None
+            public_key = b""
+        if not backup.is_public_key(public_key):
+            raise RPCError("the backup key must be an X25519 public key in hex: use `cluster rotate backup`")
         async with self._machines.lock_for_change() as trust:
             key = await self._keys.replace_with(public_key)
             await self._machines.publish(trust)  # each server saves a backup after a new generation

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
@@ -40,7 +40,7 @@ class BackupWriter:
         """The thread for every access to the directory, which may be on a share that hangs."""
         self._state_bytes = 0
 
-    async def save(self, public_key: bytes | None) -> str:
+    async def save(self, public_keys: Sequence[bytes]) -> str:
         """Save and verify a backup, delete the expired ones, and return its path.
 
         Without a key the file is an ordinary archive. Raises OSError and ConsulError.
@@ -55,9 +55,9 @@ class BackupWriter:
                 self._guard.size_bytes = size
             content: Iterable[bytes] = write_archive(source.meta, source.chunks(), time)
             extract_archive: Callable[[Iterable[bytes]], Iterable[bytes]] = iter
-            if public_key is not None:
+            if public_keys:
                 file_key = token_bytes(backup.KEY_BYTES)
-                content = backup.encrypt_archive(content, public_key, file_key, token_bytes)
+                content = backup.encrypt_archive(content, public_keys, file_key, token_bytes)
                 extract_archive = partial(backup.decrypt_with_file_key, file_key=file_key)
             await self.run_on_worker(directory.saving(content, extract_archive, time, size))
         finally:
@@ -89,15 +89,15 @@ def _make_worker(env: Env) -> Worker:
     return env.blocking.worker("backups", may_abandon=True)
 
 
-async def save_before_restore(core: Core, directory: str, owner: str, *, public_key: bytes | None) -> str:
+async def save_before_restore(core: Core, directory: str, owner: str, *, public_keys: Sequence[bytes]) -> str:
     """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError.
 
     These files have their own names and retention, so that regular backups do not displace them. They may use the
     disk's reserve, since a restore is often urgent. For the same reason, a directory that hangs is soon given up.
     """
     guard = StallGuard(_make_worker(core.env), core.env.files, directory)
-    folder = pre_restore_directory(guard.files, directory, owner, "snap" if public_key is None else "backup")
-    return await BackupWriter(core, folder, BEFORE_RESTORE_RETENTION, guard).save(public_key)
+    folder = pre_restore_directory(guard.files, directory, owner, "backup" if public_keys else "snap")
+    return await BackupWriter(core, folder, BEFORE_RESTORE_RETENTION, guard).save(public_keys)
 
 
 def pre_restore_directory(files: Files, directory: str, owner: str, extension: str) -> BackupDirectory:

@@ -104,7 +104,7 @@ class Backups:
 
     async def save_before_restore(self) -> str:
         """Save the state that a restore is about to replace, and return the path. Raises OSError and ConsulError."""
-        path = await save_before_restore(self._core, self._path, self._owner, public_key=self._series.public_key())
+        path = await save_before_restore(self._core, self._path, self._owner, public_keys=self._series.public_keys())
         self._request_copy()
         return path
 
@@ -235,7 +235,7 @@ class Backups:
         # must still count as outdated.
         generation = self._series.applied_generation()
         index = self._core.raft.applied_index
-        self._newest_path = await self._writer.save(self._series.public_key())
+        self._newest_path = await self._writer.save(self._series.public_keys())
         self._saved_index = index
         self._is_replacement, self._needs_replacement = self._needs_replacement, False
         self._saved_at = started_at

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Sequence
 from typing import Protocol
 
 from pyconsul_agent.errors import RPCError
@@ -23,8 +24,8 @@ class BackupSeries(Protocol):
     def key_failure(self) -> str | None:
         """Why the key's files cannot be written."""
 
-    def public_key(self) -> bytes:
-        """Return the key for the next backup. Raises RPCError while it is unknown."""
+    def public_keys(self) -> Sequence[bytes]:
+        """Return the keys for the next backup. Raises RPCError while they are unknown."""
 
     async def maintain_key(self) -> None:
         """Keep the key's files up to date, until cancelled."""
@@ -58,10 +59,10 @@ class EnrolledSeries:
     def key_failure(self) -> str | None:
         return self.keys.failure
 
-    def public_key(self) -> bytes:
+    def public_keys(self) -> Sequence[bytes]:
         if (key := self.keys.current()) is None:
             raise RPCError("this server does not know the backup key yet")
-        return bytes.fromhex(key.public_key)
+        return [bytes.fromhex(key.public_key)]
 
     async def maintain_key(self) -> None:
         await self.keys.follow()

@@ -48,7 +48,7 @@ def test_abandoned_backup_delays_no_exit_and_damages_no_later_one(operation, tmp
     async def scenario():
         env = real_env()
         old_writer = make_writer(env, old_files, tmp_path, 100)
-        save = asyncio.create_task(old_writer.save(None))
+        save = asyncio.create_task(old_writer.save(()))
         await eventually(is_hung.is_set, "the share hangs", every_s=0.001)
         save.cancel()
         await asyncio.wait([save])
@@ -63,7 +63,7 @@ def test_abandoned_backup_delays_no_exit_and_damages_no_later_one(operation, tmp
 
         if operation != "make_dirs":  # a late cleanup would fail this save, which is then repeated
             new_files.rename = rename_after_the_old_save_has_resumed
-        path = await make_writer(env, new_files, tmp_path, 200).save(None)
+        path = await make_writer(env, new_files, tmp_path, 200).save(())
         has_returned.set()
         old_writer.worker._thread.join()
         await env.blocking.close()
