@@ -573,3 +573,29 @@ def test_unconfigured_project_gets_no_pytest_asyncio_warning(tmp_path, project, 
     environ = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, timeout=120)
     assert ("is unset" in done.stdout + done.stderr) == is_warned
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("first", ["test_outside", "test_inside"])
+def test_children_of_multiprocessing_get_the_environment_of_their_test(tests, monkeypatch, first):
+    code = f"""
+import multiprocessing, os, pytest
+from concurrent.futures import ProcessPoolExecutor
+def in_child(method, function, *arguments):
+    with ProcessPoolExecutor(1, method and multiprocessing.get_context(method)) as pool:
+        return pool.submit(function, *arguments).result()
+def test_first(request):
+    if {first == "test_inside"}:
+        request.getfixturevalue("consul_env")
+    in_child(None, abs, 1)
+@pytest.mark.parametrize("method", [None, "forkserver", "spawn", "fork"])
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_inside(consul, consul_env, method):
+    assert in_child(method, os.getenv, "CONSUL_HTTP_ADDR") == str(consul.http)
+def test_outside():
+    assert in_child(None, os.getenv, "CONSUL_HTTP_ADDR") == "developer:8500"
+    assert in_child(None, os.getppid) != os.getpid(), "the fork server is its parent"
+"""
+    monkeypatch.setenv("CONSUL_HTTP_ADDR", "developer:8500")
+    outcome, output = tests(code)
+    assert outcome == {"passed": 6}, output
