@@ -27,6 +27,8 @@ _FALLIBLE_OPERATIONS = (
     "STORE_SUBSCR",
 )
 """Prefixes of the names of instructions that can raise an exception in any program."""
+_NAME_STORES = ("STORE_FAST", "STORE_FAST_LOAD_FAST", "STORE_DEREF", "STORE_NAME", "STORE_GLOBAL")
+_NAME_LOADS = ("LOAD_FAST", "LOAD_DEREF", "LOAD_NAME", "LOAD_GLOBAL")
 _EXCEPT_TESTS = ("CHECK_EXC_MATCH", "CHECK_EG_MATCH")
 
 
@@ -60,14 +62,21 @@ class _Bytecode:
             body = [
                 item
                 for item in self.instructions
-                if self._first_handler_among(item, first.offset, restorer) == restorer
+                if self._first_handler_among(item.offset, first.offset, restorer) == restorer
             ]
             if not any(item.opname in _EXCEPT_TESTS and self.handler(item.offset) == restorer for item in body):
                 yield from body
 
-    def _first_handler_among(self, instruction: dis.Instruction, *candidates: int | None) -> int | None:
+    def with_statements(self, offset: int) -> Iterator[int]:
+        """Yield the position in `instructions` of the first instruction in each `with` that encloses `offset`."""
+        for first, second in itertools.pairwise(self.instructions):
+            is_exit = first.opname == "PUSH_EXC_INFO" and second.opname == "WITH_EXCEPT_START"
+            if is_exit and self._first_handler_among(offset, first.offset) == first.offset:
+                yield next(at for at, item in enumerate(self.instructions) if self.handler(item.offset) == first.offset)
+
+    def _first_handler_among(self, offset: int, *candidates: int | None) -> int | None:
         """Return the first of the candidates that an instruction's exception reaches if every handler passes it on."""
-        handler = self.handler(instruction.offset)
+        handler = self.handler(offset)
         visited = set()
         while handler is not None and handler not in candidates and handler not in visited:
             visited.add(handler)
@@ -123,3 +132,25 @@ def yield_offsets(code: CodeType) -> frozenset[int]:
     if not code.co_flags & inspect.CO_GENERATOR:
         return frozenset()
     return frozenset(item.offset for item in dis.get_instructions(code) if item.opname == "YIELD_VALUE")
+
+
+@functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
+def managed_names(code: CodeType, offset: int, after_offset: int) -> list[str]:
+    """Return the variables of the `with` statements that enclose `offset`, and that begin after `after_offset`.
+
+    That is `name` in both `with make() as name` and `with name`.
+    """
+    bytecode = _Bytecode(code)
+    names = []
+    for position in bytecode.with_statements(offset):
+        if bytecode.instructions[position - 1].offset <= after_offset:
+            continue
+        target = bytecode.instructions[position]
+        if target.opname in _NAME_STORES:
+            names.append(target.argval[0] if isinstance(target.argval, tuple) else target.argval)
+            continue
+        copy_position = max(at for at in range(position) if bytecode.instructions[at].opname == "COPY")
+        source = bytecode.instructions[copy_position - 1]  # the context manager is copied to look `__exit__` up
+        if source.opname.startswith(_NAME_LOADS) or source.opname == "STORE_FAST_LOAD_FAST":
+            names.append(source.argval[-1] if isinstance(source.argval, tuple) else source.argval)
+    return names
