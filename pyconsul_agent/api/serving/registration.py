@@ -143,7 +143,9 @@ class _RegistrationBase:
                 self._status.move_to(self._workers)
             if self._self_check is not None:
                 records = None if self._workers is None else self._workers.check_records
-                await self._self_check.prepare(self._caller, records)
+                await self._self_check.prepare(
+                    self._caller, records, is_first=self._workers is None or self._workers.is_first
+                )
             if self._retries_at_start:
                 await shielded(self._caller, self._register_if_possible(), IN_FLIGHT_S)
             else:

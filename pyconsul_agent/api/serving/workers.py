@@ -220,12 +220,17 @@ class Workers:
             mark_as_used(self._path + NOTE_SUFFIX)
 
     def _clear_if_unused(self) -> None:
-        """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones."""
+        """Clear the stored status if no worker is running, so that new workers do not inherit it from crashed ones.
+
+        The schedule of `SelfCheck` stays, because the only worker may have been replaced for hanging.
+        """
         exclusive_fd = self._open_locked(fcntl.LOCK_EX)
         self.is_first = exclusive_fd is not None
         if exclusive_fd is not None:
             try:
+                schedule = os.pread(exclusive_fd, _VERDICT_OFFSET - _SCHEDULE_OFFSET, _SCHEDULE_OFFSET)
                 os.ftruncate(exclusive_fd, 0)
+                os.pwrite(exclusive_fd, schedule, _SCHEDULE_OFFSET)
             finally:
                 _release_lock_file(exclusive_fd)
 

@@ -1,13 +1,16 @@
 """A default `WebService` passes only while it serves."""
 
 import http.server
+import json
 import socket
 import ssl
 import sys
 import tempfile
 import threading
+import time
 from contextlib import ExitStack, closing, contextmanager
 from types import SimpleNamespace
+from urllib.request import Request, urlopen
 
 import pytest
 
@@ -15,6 +18,7 @@ from pyconsul_agent import WebService, pytest_plugin
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.serving import registration, self_check, self_request, web_service
 from tests.support.certificates import ServerFiles
+from tests.support.platforms import needs_loopback_addresses
 from tests.support.waiting import PATIENCE_S, eventually, wait_for
 
 ROOT_TOKEN = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"
@@ -42,6 +46,7 @@ class Site(http.server.ThreadingHTTPServer):
         self.port = self.socket.getsockname()[1]
         self.statuses = statuses
         self.hosts = []
+        self.delay_s = 0.0
 
     @contextmanager
     def serving(self):
@@ -64,7 +69,8 @@ class Page(http.server.BaseHTTPRequestHandler):
         self.server.hosts.append(self.headers["Host"])
         if status is None:
             self.rfile.read()
-        else:
+        elif status != "drop":
+            time.sleep(self.server.delay_s)
             self.send_response(status)
             self.end_headers()
 
@@ -124,7 +130,7 @@ async def test_asynchronous_application_follows_its_server(consul, site):
 
 @pytest.mark.parametrize("status", [301, 400, 401, 404, 429, 501, None])
 def test_page_without_a_server_error_passes(consul, site, status, monkeypatch):
-    monkeypatch.setattr(self_request, "RESPONSE_TIMEOUT_S", 0.05 if status is None else PATIENCE_S)
+    monkeypatch.setattr(self_check, "RESPONSE_TIMEOUT_S", 0.05 if status is None else PATIENCE_S)
     site.statuses = [status]
     with site.serving(), worker(consul, site):
         await_status(consul, "passing")
@@ -159,7 +165,7 @@ def test_port_with_another_protocol_is_no_evidence():
     with socket.create_server(("127.0.0.1", 0)) as listener:
         (thread := threading.Thread(target=greet)).start()
         request = self_request.SelfRequest(listener.getsockname()[1], only_connects=False)
-        assert request.send("127.0.0.1") is self_request.Outcome.UNKNOWN
+        assert request.send("127.0.0.1", PATIENCE_S) is self_request.Outcome.UNKNOWN
         thread.join()
 
 
@@ -225,3 +231,92 @@ def test_page_that_stays_slow_is_requested_less_often(monkeypatch):
     monkeypatch.undo()
     check = self_check.SelfCheck(Connection("http://127.0.0.1:1"), {"ID": "web", "Port": 80})
     assert [check._pause_after(duration_s) for duration_s in (10, 0.01, 1, 1, 10, 10)] == [5, 5, 5, 20, 20, 60]
+
+
+# --- silence ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def impatient(monkeypatch):
+    monkeypatch.setattr(self_check, "SILENCE_S", 0.2)
+    monkeypatch.setattr(self_check, "SLOWNESS_RATIO", 0)
+    monkeypatch.setattr(self_check, "RESPONSE_TIMEOUT_S", PATIENCE_S)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize("silence", [None, "drop"])
+def test_instance_that_has_served_is_critical_while_it_answers_nothing(consul, site, impatient, silence):
+    with site.serving(), worker(consul, site):
+        await_status(consul, "passing")
+        site.statuses = [silence]
+        await_status(consul, "critical", "gets no response")
+        site.await_requests(3)
+        assert heartbeat(consul)[0] == "critical"
+        site.statuses = [200]
+        await_status(consul, "passing")
+
+
+def test_failing_instance_does_not_return_by_dropping_connections(consul, site):
+    site.statuses = [500]
+    with site.serving(), worker(consul, site):
+        await_status(consul, "critical", "status 500")
+        site.statuses = ["drop"]
+        site.await_requests(3)
+        assert heartbeat(consul)[0] == "critical"
+
+
+@pytest.mark.gate
+def test_silence_outlasts_the_only_worker_but_not_the_instance(consul, site, impatient, monkeypatch):
+    with site.serving():
+        with worker(consul, site) as service:
+            await_status(consul, "passing")
+            service.registration._is_handed_over = True
+        site.statuses = [None]
+        monkeypatch.setattr(self_check, "RESPONSE_TIMEOUT_S", 0.05)
+        for is_last in (False, True):
+            with worker(consul, site) as service:
+                await_status(consul, "critical", "gets no response")
+                service.registration._is_handed_over = not is_last
+        with worker(consul, site):  # a new instance, whose port may speak another protocol
+            await_status(consul, "passing")
+
+
+@pytest.mark.gate
+def test_late_response_counts_and_one_stuck_request_does_not(consul, site, monkeypatch, caplog):
+    monkeypatch.setattr(self_check, "SILENCE_S", 3.0)
+    with site.serving(), worker(consul, site):
+        await_status(consul, "passing")
+        monkeypatch.setattr(self_check, "RESPONSE_TIMEOUT_S", 0.02)
+        site.statuses = [None, 200]
+        site.await_requests(3)
+        site.delay_s = 0.3
+        site.await_requests(3)
+        assert heartbeat(consul)[0] == "passing"
+    assert "not in discovery" not in caplog.text
+
+
+def test_slow_page_gets_more_patience():
+    assert [self_check._Schedule(duration_s=seconds).patience_s for seconds in (0.01, 18, 40)] == [55, 55, 120]
+
+
+# --- sidecars --------------------------------------------------------------------------------------------------------
+
+
+@needs_loopback_addresses
+def test_loopback_listener_passes_only_behind_its_own_sidecar(consul):
+    def register_sidecar(name, port):
+        proxy = {"DestinationServiceName": name, "LocalServicePort": port, "LocalServiceAddress": "127.0.0.1"}
+        body = {"Name": "sidecar", "Kind": "connect-proxy", "Port": 21000, "Proxy": proxy}
+        request = Request(f"{consul.url}/v1/agent/service/register", json.dumps(body).encode(), method="PUT")
+        urlopen(request).close()
+
+    with Site("127.0.0.1", [200]) as site, site.serving(), worker(consul, site, address="127.0.0.77"):
+        register_sidecar("db", site.port)
+        await_status(consul, "critical", "refuses connections")
+        register_sidecar("web", site.port)
+        await_status(consul, "passing")
+        site.statuses = [500]
+        await_status(consul, "critical", "status 500")
+        site.statuses = [200]
+        register_sidecar("web", site.port + 1)
+        await_status(consul, "critical", "refuses connections")
