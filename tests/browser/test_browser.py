@@ -27,13 +27,11 @@ from tests.browser.agents import run_agents, run_enrolled_servers, url
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import claimed_net
 from tests.support.processes import OURS, ROOT
-from tests.support.programs import Missing, call, ensure_installed, program
+from tests.support.programs import call, ensure_installed, find_chromium, program
 from tests.support.tiers import gated, in_ci, in_full
 
 TESTS = ROOT / "tests" / "browser"
 UI = ROOT / "pyconsul_agent" / "interfaces" / "http" / "ui"
-BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-"""The first takes half the processor time of the others."""
 NPM = ("npm", "ci", "--no-audit", "--no-fund", "--ignore-scripts", "--loglevel=error")
 
 
@@ -65,10 +63,7 @@ def packages():
 
 @pytest.fixture(scope="module")
 def chromium():
-    for name in [os.environ["CHROMIUM"]] if "CHROMIUM" in os.environ else BROWSERS:
-        if path := shutil.which(name):
-            return path
-    raise Missing("no Chromium on this machine")
+    return find_chromium()
 
 
 @pytest.fixture(scope="module")

@@ -16,6 +16,8 @@ from scripts.lib.host.downloads import cache, run_download
 CONSULS = {"1.10.11": "CONSUL_110", "1.16.4": "CONSUL_116"}
 """The environment variables that point to the Consul binaries for the long test tier."""
 DOWNLOAD_TIMEOUT_S = 900
+BROWSERS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The first takes half the processor time of the others."""
 
 
 class Missing(Exception):
@@ -65,3 +67,11 @@ def program(name: str) -> str:
     if path is None:
         raise Missing(f"no `{name}` on this machine")
     return path
+
+
+def find_chromium() -> str:
+    """Return the path of the browser that $CHROMIUM names, or of any Chromium. Raises Missing."""
+    for name in [os.environ["CHROMIUM"]] if "CHROMIUM" in os.environ else BROWSERS:
+        if path := shutil.which(name):
+            return path
+    raise Missing("no Chromium on this machine")
