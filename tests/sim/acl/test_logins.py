@@ -3,12 +3,15 @@
 import asyncio
 import hmac
 import json
+from types import SimpleNamespace
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 
 from pyconsul_agent.acl.logins.kubernetes import NAME_ANNOTATION, REVIEWS_PATH
-from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_INTERVAL_S
+from pyconsul_agent.server.acl.validators import KEYS_AGE_MAX_S, REFETCH_INTERVAL_S, JWTValidator
+from pyconsul_agent.structs.acl_logins import JWTConfig
 from tests.sim.acl_logins_support import jwt_method, make_binding_rule, make_claims
 from tests.support.acl_cluster import USER_ADDRESS, rule, simulate
 from tests.support.certificates import Authority, ed25519_key, p256_key, rsa_key
@@ -52,6 +55,50 @@ def test_jwt_login_requires_algorithm_to_match_key():
                 assert await refusal(api, jwt(key, make_claims(site), algorithm, alg=other)) == NO_KEY
 
     simulate(scenario)
+
+
+@pytest.mark.parametrize("algorithm", ["PS256", "PS384", "PS512"])
+def test_pss_signature_may_have_any_salt_length(algorithm):
+    key, digest = rsa_key(), getattr(hashes, f"SHA{algorithm[2:]}")()
+
+    async def scenario(site):
+        api = await start_login_server(site, jwt_method(JWTValidationPubKeys=[public_pem(key)]))
+        text, other = (jwt(key, make_claims(site, sub=name), algorithm).rpartition(".")[0] for name in ("web", "db"))
+        for salt in (0, 20, digest.digest_size, padding.PSS.MAX_LENGTH):
+            signature = encoded(key.sign(text.encode(), padding.PSS(padding.MGF1(digest), salt), digest))
+            await login(api, f"{text}.{signature}")
+            assert await refusal(api, f"{other}.{signature}") == NO_KEY
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize(("make_key", "algorithm"), [(rsa_key, "RS256"), (p256_key, "ES256")])
+def test_null_members_of_a_published_key_count_as_absent(make_key, algorithm):
+    key = make_key()
+    nulls = dict.fromkeys(("d", "p", "q", "dp", "dq", "qi", "oth", "crv", "x5c", "key_ops", "use", "kid"))
+
+    async def scenario(site):
+        async with Provider(site.env.net, USER_ADDRESS) as provider:
+            provider.pages["/keys"] = {"keys": [nulls | key_set(key)["keys"][0]]}
+            api = await start_login_server(site, jwt_method(JWKSURL=f"{provider.url}/keys", JWKSCACert=provider.ca))
+            await login(api, jwt(key, make_claims(site), algorithm))
+
+    simulate(scenario)
+
+
+def test_short_key_verifies_logins_and_is_logged_once():
+    key = rsa.generate_private_key(65537, 1024)
+    warnings = []
+    log = SimpleNamespace(warn=lambda message, reason: warnings.append(reason))
+
+    async def scenario(site):
+        config = JWTConfig(jwt_validation_pub_keys=(public_pem(key),))
+        validator = JWTValidator(config, None, site.env.clock, log)
+        for algorithm in ("RS256", "PS256"):
+            await validator.login(jwt(key, make_claims(site), algorithm))
+
+    simulate(scenario)
+    assert len(warnings) == 1 and "1024 bits" in warnings[0]
 
 
 def test_invalid_credentials_are_rejected_and_not_logged():
