@@ -15,6 +15,7 @@ from pyconsul_agent.env.real_process import RealProcess
 from pyconsul_agent.errors import NetError
 from tests.support.addresses import worker_ip
 from tests.support.agents import Agent
+from tests.support.certificates import Authority, p256_key
 from tests.support.cloud import aws_environment, ec2_error, ec2_page, web_server
 from tests.support.loops import run_async
 from tests.support.processes import ROOT
@@ -60,15 +61,17 @@ def test_ec2_listing_handles_paging_throttling_and_expiring_credentials():
 
 
 def test_environment_parsing_matches_go(tmp_path):
-    (tmp_path / "system.pem").touch()
-    variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_FILE": "system.pem"}
+    pem = Authority(make_key=p256_key).pem.strip()
+    (tmp_path / "cas").mkdir()
+    (tmp_path / "cas/company.crt").write_text(pem)
+    variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_DIR": "cas"}
     program = (
         "from pyconsul_agent.env.aws.lookup import go_compatible_session; session = go_compatible_session();"
-        "print(session.get_credentials().access_key, session.get_config_variable('ca_bundle'))"
+        "print(session.get_credentials().access_key, open(session.get_config_variable('ca_bundle')).read())"
     )
     environ = {**aws_environment("http://127.0.0.1:1"), **variables, "PYTHONPATH": str(Path(__file__).parents[2])}
     output = subprocess.check_output([sys.executable, "-c", program], env=environ, cwd=tmp_path, text=True)
-    assert output == "KEY system.pem\n"
+    assert output.startswith("KEY ") and pem in output
 
 
 def test_ecs_tasks_are_described_in_batches_in_own_region():

@@ -16,7 +16,7 @@ from typing import Any, Self
 from pyconsul_agent.api.balancing.discovery import NAME_PATTERN
 from pyconsul_agent.api.connect.credentials import Credentials, Leaf, PeerRefused, Roots
 from pyconsul_agent.api.log import LOG
-from pyconsul_agent.tls.client import verify_as_go
+from pyconsul_agent.tls.client import set_key_exchange, verify_as_go
 from pyconsul_agent.tls.names import CheckedSocket, CheckedSSLObject, PeerCheck, handshake_if_connected
 from pyconsul_agent.tls.pem import load_key_pair
 from pyconsul_agent.wire.spiffe import Identity
@@ -150,7 +150,7 @@ class ServiceContext(ssl.SSLContext):
             inner_context.options |= ssl.OP_NO_TICKET | ssl.OP_NO_RENEGOTIATION
             if self._server_side:
                 inner_context.num_tickets = 0
-            inner_context.set_ecdh_curve("prime256v1")  # as in env.tls, for quick handshakes
+            set_key_exchange(inner_context)
             if self._alpn:
                 inner_context.set_alpn_protocols(self._alpn)
             verify_as_go(inner_context)

@@ -3,7 +3,8 @@
 It reads the `provider=aws` settings as JSON. Its last output line is a JSON list or, with exit code 1, the error.
 
 botocore holds the GIL while it loads its models, never frees their memory, and cannot be interrupted. A separate
-process shields the agent from this, and gives each lookup fresh credentials. It imports no pyconsul modules.
+process shields the agent from this, and gives each lookup fresh credentials. Of pyconsul, it imports only
+`tls.machine_cas`.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from typing import Any
 import botocore.session
 from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
+
+from pyconsul_agent.tls.machine_cas import trust_machine_cas
 
 REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
@@ -46,9 +49,22 @@ def go_compatible_session() -> Any:
             os.environ.setdefault(name, os.environ[alias])
     session = botocore.session.get_session()
     if not session.get_config_variable("ca_bundle") and not os.environ.get("REQUESTS_CA_BUNDLE"):
-        # None selects botocore's bundled CAs.
-        session.set_config_variable("ca_bundle", ssl.get_default_verify_paths().cafile)
+        session.set_config_variable("ca_bundle", _ca_bundle())
     return session
+
+
+def _ca_bundle() -> str | None:
+    """Return the path of a file with all trusted CAs, or None for botocore's own. botocore accepts only a path."""
+    if sys.platform != "linux":
+        return ssl.get_default_verify_paths().cafile
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    trust_machine_cas(context)
+    certificates = context.get_ca_certs(binary_form=True)
+    # The file is in memory, because the disk may be read-only, and this process may be killed before it cleans up.
+    descriptor = os.memfd_create("cas")
+    with open(descriptor, "w", encoding="ascii", closefd=False) as file:
+        file.writelines(map(ssl.DER_cert_to_PEM_cert, certificates))
+    return f"/proc/self/fd/{descriptor}" if certificates else None
 
 
 def detect_region(session: Any) -> str:

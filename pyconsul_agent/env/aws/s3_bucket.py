@@ -45,7 +45,9 @@ class S3Bucket:
     async def _run(self, operation: str, timeout_s: float, **arguments: object) -> Any:
         return await run_program(
             self._process,
-            package_files.program_command(package_files.S3_PROGRAM, package_files.AWS_LOOKUP),
+            package_files.program_command(
+                package_files.S3_PROGRAM, package_files.MACHINE_CAS, package_files.AWS_LOOKUP
+            ),
             {"operation": operation, "settings": self._settings, "arguments": arguments},
             environ=self._environ,
             timeout_s=timeout_s,

@@ -77,6 +77,7 @@ VALUES = {
     "syslog_facility": "LOCAL3",
     **{f"{block}tls_min_version": "tls13" for block in TLS_BLOCKS},
     **{f"{block}tls_cipher_suites": "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256" for block in TLS_BLOCKS},
+    **{f"{block}tls_ecdh_curves": "X25519" for block in TLS_BLOCKS if block},
     **dict.fromkeys(("bind_addr", "client_addr", "serf_lan", "serf_wan"), "10.0.0.9"),
     **{f"addresses.{name}": "10.0.0.9" for name in ("dns", "http", "https", "grpc", "grpc_tls", "rpc")},
     **{f"advertise_addr{name}": "10.0.0.9" for name in ("", "_ipv4", "_wan", "_wan_ipv4")},

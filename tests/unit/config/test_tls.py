@@ -96,6 +96,7 @@ def test_cipher_suites_are_parsed_from_string():
             {"tls": {"https": {"tls_min_version": "TLSv9"}}},
             "value TLSv9 not supported, please specify one of [TLSv1_0, TLSv1_1, TLSv1_2, TLSv1_3]",
         ),
+        ({"tls": {"https": {"tls_ecdh_curves": "X25519, P-255"}}}, 'tls_ecdh_curves: unsupported curve "P-255"'),
         ({"tls_cipher_suites": "A,B"}, 'tls_cipher_suites: invalid tls cipher suites: unsupported cipher "A"'),
         ({"tls": {"https": {"verify_server_hostname": True}}}, "invalid config key tls.https.verify_server_hostname"),
         ({"tls": {"defaults": {"verify_incoming": "yes"}}}, "'tls.defaults.verify_incoming' expected type 'bool'"),

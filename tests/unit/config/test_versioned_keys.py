@@ -54,8 +54,8 @@ def test_documented_key_is_applied_reported_as_ignored_or_rejected(key, expected
 
 
 def test_disabled_security_option_is_accepted():
-    parsed, _ = parse_file("a.hcl", 'auto_config { enabled = false }\ntls { https { tls_ecdh_curves = "" } }', "hcl")
-    assert parsed == {"tls": {"https": {}}}
+    parsed, _ = parse_file("a.hcl", "auto_config { enabled = false }", "hcl")
+    assert parsed == {}
     with pytest.raises(ConfigError, match=r"a\.hcl: auto_config\.enabled is set"):
         parse_file("a.hcl", 'auto_config { intro_token = "x" }\nauto_config { Enabled = true }', "hcl")
 

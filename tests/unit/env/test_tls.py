@@ -15,7 +15,9 @@ from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import build_api
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.tls import machine_cas
 from pyconsul_agent.tls.client import client_context, system_trust_context
 from pyconsul_agent.tls.contexts import CheckTLS, TLSMaterial, TLSSettings
 from pyconsul_agent.watch.handler import HTTP
@@ -199,3 +201,71 @@ def test_outgoing_calls_accept_other_curves():
     server = material(authority, ec.generate_private_key(ec.SECP384R1())).server(verify=True)
     server.maximum_version = ssl.TLSVersion.TLSv1_2
     connect(CheckTLS(material(authority)).context("", verify=True), server)
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+@pytest.mark.parametrize("curve", [ec.SECP384R1, ec.SECP521R1])
+def test_client_may_have_a_key_on_another_curve_than_the_server(curve, version):
+    authority = Authority(make_key=p256_key)
+    client = material(authority, ec.generate_private_key(curve())).client(check_hostname=True)
+    client.maximum_version = version
+    connect(client, material(authority).server(verify=True))
+
+
+@pytest.mark.parametrize("group", ["X25519", "P-256", "P-384", "P-521"])
+def test_any_group_is_served_unless_the_settings_name_others(group):
+    plain = material(Authority(make_key=p256_key))
+    restricted = replace(plain, settings=TLSSettings(groups=(group,)))
+    other = replace(plain, settings=TLSSettings(groups=("P-384" if group == "X25519" else "X25519",)))
+    connect(restricted.client(check_hostname=True), plain.server(verify=True))
+    connect(plain.client(check_hostname=True), restricted.server(verify=True))
+    with pytest.raises(ssl.SSLError, match=r"NO_SUITABLE_KEY_SHARE|HANDSHAKE_FAILURE|NO_SHARED_GROUPS"):
+        connect(restricted.client(check_hostname=True, any_curve=True), other.server(verify=True))
+
+
+@pytest.fixture
+def machine(tmp_path, monkeypatch):
+    """An empty machine with a `bundle` and a directory `certs`, and a Python whose own list is `own`."""
+    for name in ("SSL_CERT_FILE", "SSL_CERT_DIR"):
+        monkeypatch.delenv(name, raising=False)
+    for name in ("certs", "listed"):
+        (tmp_path / name).mkdir()
+    monkeypatch.setattr(machine_cas, "BUNDLES", [str(tmp_path / name) for name in ("absent", "bundle", "second")])
+    monkeypatch.setattr(machine_cas, "DIRECTORIES", [str(tmp_path / name) for name in ("absent", "certs")])
+    (tmp_path / "bundle").touch()
+    (tmp_path / "own").write_text(Authority(make_key=p256_key).pem)
+    monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda self: self.load_verify_locations(tmp_path / "own"))
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("path", "environ", "is_trusted"),
+    [
+        ("own", {}, True),
+        ("bundle", {}, True),
+        ("second", {}, False),
+        ("certs/any name", {}, True),
+        ("named", {"SSL_CERT_FILE": "named"}, True),
+        ("bundle", {"SSL_CERT_FILE": "named"}, False),
+        ("certs/ca.crt", {"SSL_CERT_FILE": "named"}, True),
+        ("listed/ca.crt", {"SSL_CERT_DIR": "absent:listed"}, True),
+        ("certs/ca.crt", {"SSL_CERT_DIR": "listed"}, False),
+        ("bundle", {"SSL_CERT_DIR": "listed"}, True),
+    ],
+)
+def test_machines_cas_are_found_as_go_finds_them(machine, files, monkeypatch, path, environ, is_trusted):
+    Path(path).write_text(f"# Z\u00fcrich\n{Path(files.root).read_text()}", encoding="utf-8")
+    Path("certs/damaged").write_text("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n")
+    for name, value in environ.items():
+        monkeypatch.setenv(name, value)
+    for context in (client_context(), TLSMaterial(TLSSettings()).client(check_hostname=True)):
+        with contextlib.nullcontext() if is_trusted else pytest.raises(ssl.SSLCertVerificationError):
+            shake_hands(context, files)
+
+
+def test_configured_ca_stays_the_only_one(machine, files):
+    Path("bundle").write_text(Path(files.root).read_text())
+    other = material(Authority(make_key=p256_key))
+    for context in (client_context(other.authorities), other.client(check_hostname=True)):
+        with pytest.raises(ssl.SSLCertVerificationError):
+            shake_hands(context, files)

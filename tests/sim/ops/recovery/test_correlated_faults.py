@@ -35,6 +35,7 @@ WRITES = 6
 def no_system_authorities(monkeypatch):
     """Spare each agent start from parsing the host's CA bundle, which no simulated peer uses."""
     monkeypatch.setenv("SSL_CERT_FILE", os.devnull)
+    monkeypatch.setenv("SSL_CERT_DIR", os.devnull)
 
 
 async def start_cluster(site, **flags):
