@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from pyconsul_agent.api.endpoints import command_calls
-from pyconsul_agent.cli.http_api import API, APIError
+from pyconsul_agent.capabilities import parse_version
+from pyconsul_agent.cli.http_api import API, APIError, decode_body, expect_ok
 from pyconsul_agent.error_codes import ErrorCode, has_code
+from pyconsul_agent.structs.acl_builtin import ANONYMOUS_ID
 
 PERMISSION_QUERIES_MAX = 64
 """The maximum number of permission queries in one request."""
+FIRST_VERSION_THAT_TELLS = (1, 11)
 
 
 def check_permissions(api: API, permissions: Sequence[tuple[str, str, str]]) -> list[bool]:
@@ -66,3 +69,25 @@ def may_read_all(api: API, resource: str, prefix: str = "") -> bool:
     if resource == "key":
         return check_permissions(api, [("key", prefix, "write-prefix")])[0]
     return all(check_permissions(api, [("intention", "*", "write"), (resource, "\0", "read")]))
+
+
+def is_anonymous(api: API) -> bool:
+    """Return whether requests have no token, not even the agent's default one. Raises APIError."""
+    token = api.json(command_calls.own_token(), absent=403)
+    return token is None or token["AccessorID"] == ANONYMOUS_ID
+
+
+def is_told_of_hidden_rows(api: API) -> bool:
+    """Return whether responses are known to say when ACLs have left rows out. Raises APIError.
+
+    They say it since Consul 1.11, and never to the anonymous token. No permission is needed to find that out: the
+    servers' entries in the catalog either are hidden with that notice, or show their versions.
+    """
+    reply = expect_ok(api.reply(command_calls.catalog_servers()))
+    if reply.is_filtered:
+        return True
+    versions = [parse_version((row["ServiceMeta"] or {}).get("version", "")) for row in decode_body(reply.body) or ()]
+    if not versions or not all(version and version >= FIRST_VERSION_THAT_TELLS for version in versions):
+        return False
+    # The local agent must pass the notice on. Only pyconsul is known to, by its answer to this query.
+    return not is_anonymous(api) and may_read_prefix(api, "key", "") is not None

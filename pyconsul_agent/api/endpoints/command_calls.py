@@ -57,6 +57,11 @@ def own_token() -> Call[Document]:
     return read_call("/v1/acl/token/self", parse_document, {})
 
 
+def catalog_servers() -> Call[list[Document]]:
+    """Build a call that reads the servers' entries in the catalog."""
+    return read_call("/v1/catalog/service/consul", parse_documents, {})
+
+
 def key_transaction(operations: Sequence[Document]) -> Call[Document]:
     """Build a call that applies KV operations in one transaction."""
     return write_call("PUT", "/v1/txn", parse_document, {}, [{"KV": operation} for operation in operations])

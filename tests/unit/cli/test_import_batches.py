@@ -3,6 +3,7 @@
 import base64
 import json
 import random
+import re
 
 import pytest
 
@@ -51,8 +52,8 @@ def test_batch_removes_an_expiry_and_keeps_a_lock():
         assert agent.client.kv.entries(KEYS[1])[0].session == session
 
 
-def test_import_stops_exactly_at_a_denied_key():
-    with Agent(acl=ACL) as agent:
+def test_import_that_cannot_ask_for_permissions_stops_exactly_at_a_denied_key():
+    with Agent(acl=ACL, http_config={"block_endpoints": ["/v1/internal/"]}) as agent:
         rules = 'key_prefix "" { policy = "write" } key "app/100" { policy = "read" }'
         token = agent.client.acl.create_token(policies=[agent.client.acl.create_policy("app", rules).name]).secret
         data = export((key, b"1") for key in KEYS)
@@ -63,9 +64,32 @@ def test_import_stops_exactly_at_a_denied_key():
 
 def test_unanswered_transaction_is_named_and_not_repeated():
     def answer(method, target, body, _):
+        if target in ("/v1/agent/self", "/v1/internal/acl/authorize"):
+            return 403, b"Permission denied"
         return (500, b"leadership lost") if KEYS[64].encode() in body else (200, [])
 
     code, out, err, requests = run_command(["kv", "import", export((key, b"1") for key in KEYS)], answer)
     assert (code, imported_keys(out)) == (1, KEYS[:64])
     assert "64 of 150 keys were written, and the next 64, up to app/127, were written either all or not at all" in err
     assert [target for method, target, _ in requests if method == "PUT"] == ["/v1/txn"] * 2
+
+
+@pytest.mark.parametrize("flags", [(), ("-dry-run",)])
+def test_every_refused_key_is_named_before_anything_is_written(flags):
+    refused = {"app/space ": b"", "app/../up": b"", "app/100": b"", "app/big": bytes(3000), "app/large": bytes(2001)}
+    with Agent(acl=ACL, limits={"kv_max_value_size": 2000}) as agent:
+        rules = 'key_prefix "" { policy = "write" } key "app/100" { policy = "read" }'
+        token = agent.client.acl.create_token(policies=[agent.client.acl.create_policy("app", rules).name]).secret
+        data = export({"app/a": b"", "app/fits": bytes(2000), **refused}.items())
+        code, _, err = consul(str(agent.http), "kv", "import", f"-token={token}", *flags, data)
+        assert not agent.client.kv.entries()
+    assert code == 1 and sorted(re.findall(r'would refuse key "(.*?)"', err)) == sorted(refused)
+
+
+def test_import_writes_what_this_agent_accepts_beyond_the_defaults():
+    values = {"app/space ": b"1", "app/../up": b"2", "app/in ner": b"3", "app/a..b": b"4", "app/large": bytes(600_000)}
+    with Agent(acl=ACL, disable_kv_key_validation=True, limits={"kv_max_value_size": 700_000}) as agent:
+        policy = agent.client.acl.create_policy("app", 'key_prefix "app/" { policy = "write" }')
+        token = agent.client.acl.create_token(policies=[policy.name]).secret
+        assert consul(str(agent.http), "kv", "import", f"-token={token}", export(values.items()))[0] == 0
+        assert {entry.key: entry.value for entry in agent.client.kv.entries()} == values
