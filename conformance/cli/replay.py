@@ -99,6 +99,7 @@ ON_PURPOSE = {
     "validate-old.json": "we take the keys of 0.5",
     "double-dash-flag": "`members -detailed` asks for our release, which its error shows",
     "denied-kv-get-recurse": "we warn that ACLs may hide keys",
+    "exec-nomatch": "we fail if no node has run the command",
     "kv-put-base64-bad": "we write no empty value for data that cannot be decoded",
     "lock-exit-code": "we pass the program's failure on by default",
     "lock-interrupt": "we pass the program's failure on by default",

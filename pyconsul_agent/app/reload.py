@@ -32,12 +32,13 @@ ApplyOptions = Callable[[], None]
 READ_TIMEOUT_S = 60.0
 
 
-def warn_of_restart(startup_options: Options, new_options: Options, log: Log) -> None:
-    """Log the changed options that a reload cannot apply."""
+def warn_of_restart(startup_options: Options, new_options: Options, log: Log) -> tuple[str, ...]:
+    """Log the changed options that a reload cannot apply, and return their keys."""
     from pyconsul_agent.config.keys import keys_needing_restart
 
     if keys := keys_needing_restart(startup_options, new_options):
         log.warn("These changes need a restart", keys=", ".join(keys))
+    return tuple(keys)
 
 
 def apply_node_limits(node: Node, new_options: Options) -> None:

@@ -64,7 +64,8 @@ def test_hidden_keys_warning_appears_only_for_partly_readable_prefix(agent, comm
     code, out, err = kv(agent, *command, token=token)
     assert (code, "app/" in out, "secret" in out) == (0, True, False)
     assert err.endswith(" incomplete: ACLs hide some keys from the token\n")
-    assert kv(agent, *command, "secret/c", token=token)[2].endswith('all keys that begin with "secret/c"\n')
+    err = kv(agent, *command, "secret/c", token=token)[2]
+    assert err == "" if command[0] == "export" else err.endswith('all keys that begin with "secret/c"\n')
     assert kv(agent, *command, "app/", token=token)[2] == ""
 
 
@@ -88,9 +89,64 @@ def test_newer_version_warns_about_nested_deny_rule(later, command, prefix):
     assert code == 0 and err.endswith(" incomplete: ACLs hide some keys from the token\n")
 
 
-def test_export_of_denied_prefix_warns_keys_may_be_hidden_under_default_allow(later):
-    token = token_for(later, 'key_prefix "absent/" { policy = "deny" }')
-    assert kv(later, "export", "-partial", "absent/", token=token)[2].startswith(INCOMPLETE_WARNING)
+def test_export_of_a_denied_prefix_succeeds_only_while_it_is_empty(later):
+    token = token_for(later, 'key_prefix "absent/" { policy = "deny" } key_prefix "secret/" { policy = "deny" }')
+    assert kv(later, "export", "absent/", token=token) == (0, "[]\n", "")
+    assert kv(later, "export", "secret/", token=token)[:2] == (1, "")
+
+
+READS_APP = 'key_prefix "app/" { policy = "read" }'
+READS_CATALOG = ' node_prefix "" { policy = "read" } service_prefix "" { policy = "read" }'
+
+
+@pytest.mark.parametrize("prefix", ["app", "/app", "ap"])
+@pytest.mark.parametrize("rules", [READS_APP, READS_APP + READS_CATALOG, 'key "app/a" { policy = "read" }'])
+def test_export_succeeds_if_no_key_is_hidden(agent, rules, prefix):
+    code, out, err = kv(agent, "export", prefix, token=token_for(agent, rules))
+    assert (code, [row["key"] for row in json.loads(out)], err) == (0, ["app/a"], "")
+
+
+def test_anonymous_token_is_not_told_what_is_hidden_so_export_and_status_fail():
+    with Agent(acl=ACL) as agent:
+        kv(agent, "put", "app/a", "1", token=ROOT)
+        rules = READS_APP + ' node_prefix "" { policy = "read" } service "consul" { policy = "read" }'
+        rules += ' agent_prefix "" { policy = "read" }'
+        agent.client.acl.create_policy("guest", rules, token=ROOT)
+        words = "acl", "token", "update", "-id=00000000-0000-0000-0000-000000000002", "-policy-name=guest"
+        assert consul(str(agent.http), *words, CONSUL_HTTP_TOKEN=ROOT)[0] == 0
+        assert kv(agent, "export", "app/")[0] == 0
+        assert kv(agent, "export", "app")[:2] == kv(agent, "export", "app", token="anonymous")[:2] == (1, "")
+        code, out, _ = consul(str(agent.http), "status")
+        assert code == 1 and "ACLs hide" in out
+        agent.send(
+            "PUT", f"/v1/agent/token/default?token={ROOT}", json.dumps({"Token": token_for(agent, rules)}).encode()
+        )
+        assert kv(agent, "export", "app")[0] == 0
+        assert consul(str(agent.http), "status")[0] == 0
+
+
+@pytest.mark.parametrize("servers", [[], [{"ServiceMeta": {"version": "1.10.11"}}]])
+def test_export_cannot_find_out_from_servers_that_never_tell(servers):
+    def answer(method, target, *_):
+        return 200, [{"Allow": False}] if method == "POST" else servers if "catalog" in target else []
+
+    code, out, err, _ = run_command(["kv", "export", "-token=t", "app"], answer)
+    assert (code, out) == (1, "") and "the token may not read all keys" in err
+
+
+def test_status_fails_only_if_it_cannot_see_what_it_was_asked_for():
+    with Agent(acl=ACL) as agent:
+        for name in ("web", "db"):
+            agent.send(
+                "PUT",
+                f"/v1/catalog/register?token={ROOT}",
+                json.dumps({"Node": "n", "Address": "192.0.2.1", "Service": {"Service": name}}).encode(),
+            )
+        narrow = token_for(agent, 'node_prefix "" { policy = "read" } service "web" { policy = "read" }')
+        code, out, _ = consul(str(agent.http), "status", CONSUL_HTTP_TOKEN=narrow)
+        assert code == 1 and "ACLs hide" in out
+        assert consul(str(agent.http), "status", "web", CONSUL_HTTP_TOKEN=narrow)[0] == 0
+        assert consul(str(agent.http), "status", CONSUL_HTTP_TOKEN=token_for(agent, READS_CATALOG))[0] == 0
 
 
 @pytest.mark.parametrize(

@@ -56,6 +56,14 @@ def test_process_group_dies_with_lock_command(consul):
 
 
 @pytest.mark.gate
+def test_command_dies_of_sigterm_after_it_has_cut_its_program_short_and_released_the_lock(consul):
+    with run_lock_command(consul) as command:
+        command.terminate()
+        command.communicate(timeout=PATIENCE_S)
+    assert (command.returncode, consul.kv.keys()) == (-signal.SIGTERM, [])
+
+
+@pytest.mark.gate
 def test_process_group_dies_when_child_kills_command_immediately(consul):
     done = subprocess.run(
         [sys.executable, "-m", "pyconsul_agent", "lock", "job", "kill -9 $PPID; sleep 600"], cwd=ROOT, check=False,
@@ -89,12 +97,21 @@ def own_signals():
     [
         (["-child-exit-code"], "kill -INT $PPID; exec sleep 600", 2),
         (["-child-exit-code"], "trap 'exit 0' TERM; kill -INT $PPID; while :; do :; done", 0),
-        (["-child-exit-code"], "kill -TERM $PPID; exec sleep 600", 0),
+        (["-child-exit-code=false"], "kill -TERM $PPID; exec sleep 600", 0),
+        ([], "trap 'exit 0' TERM; kill -TERM $PPID; while :; do :; done", 0),
         (["-child-exit-code=false"], "kill -INT $PPID; exec sleep 600", 0),
         (["-child-exit-code=false"], "exit 7", 0),
         ([], "exit 7", 2),
     ],
-    ids=["interrupted", "ends-well", "terminated", "interrupted-as-in-consul", "failed-as-in-consul", "failed"],
+    ids=[
+        "interrupted",
+        "ends-well",
+        "terminated-as-in-consul",
+        "terminated-but-ends-well",
+        "interrupted-as-in-consul",
+        "failed-as-in-consul",
+        "failed",
+    ],
 )
 def test_interrupted_child_counts_as_failed(consul, flags, program, code):
     assert command_line(str(consul.http), "lock", *flags, "job", program, PATH=os.environ["PATH"])[0] == code

@@ -179,6 +179,9 @@ def overload_faults(observations: Observations) -> Iterator[Condition]:
     elif observations.config_error and not observations.lacks_descriptors:  # without descriptors, no file can be read
         summary = f"The agent would fail to restart with its current configuration files ({observations.config_error})."
         yield Condition("config-invalid", observations.node, summary)
+    if keys := ", ".join(observations.unapplied_keys):
+        summary = f"The last reload could not apply the changes to {keys}. They need a restart."
+        yield Condition("restart-needed", observations.node, summary)
     if observations.renewal_error:
         summary = f"The agent cannot renew its certificate and keys with any server ({observations.renewal_error})."
         yield Condition("renewal-failing", observations.node, summary)

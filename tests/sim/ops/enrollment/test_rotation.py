@@ -50,6 +50,20 @@ def test_rotation_replaces_secret_without_failed_requests(subject):
 
 
 @pytest.mark.heavy
+def test_reload_after_rotations_asks_for_no_restart():
+    async def scenario(site):
+        nodes = await site.whole()
+        for subject in ("gossip", "ca"):
+            await rotate(site, subject)
+            await site.settled(60)
+        for node in nodes:
+            await node.process.call(node.agent.reload)
+        assert [line for line in site.log if "need a restart" in line] == []
+
+    simulate(scenario)
+
+
+@pytest.mark.heavy
 def test_new_ca_signs_only_after_all_live_machines_trust_it():
     async def scenario(site):
         server = await site.found()

@@ -326,6 +326,23 @@ def test_event_loop_lag_raises_warning_only_when_repeated():
 
 
 @pytest.mark.gate
+def test_change_that_a_reload_cannot_apply_is_a_warning_until_it_is_undone():
+    async def scenario(idle):
+        client = idle.client
+        client.flags["disable_remote_exec"] = False
+        for _ in range(2):
+            await client.process.call(client.agent.reload)
+            await asyncio.sleep(120)
+            await idle.found("restart-needed", "warning", client)
+            assert "disable_remote_exec" in (await idle.oracle.findings(client))[0]["Summary"]
+        del client.flags["disable_remote_exec"]
+        await client.process.call(client.agent.reload)
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+@pytest.mark.gate
 def test_failed_reload_is_reported_without_sharing_error_text():
     async def scenario(idle):
         client = idle.client
