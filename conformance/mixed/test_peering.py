@@ -130,6 +130,7 @@ def test_peering_works_with_mixed_consul_and_pyconsul_client_and_server(kind, st
         ["out", "ACTIVE", "1", "1"],
     ]
     assert "State:        ACTIVE" in run("peering", "read", "-name=out")
+    assert run("peering", "exported-services", "-name=out").split() == ["db"]
     assert resolve_name(client, "db.service.out.peer.consul.") == ["192.0.2.1"]
     assert resolve_name(client, "db-host.node.out.peer.consul.") == ["192.0.2.1"]
     assert resolve_name(client, "db.service.consul.") == ["198.51.100.1"]

@@ -115,6 +115,7 @@ EXAMPLES = {
     "operator usage instances": "",
     "peering delete": "-name shop",
     "peering establish": "-name office -peering-token-file token",
+    "peering exported-services": "-name shop",
     "peering generate-token": "-name shop -export db,api > token",
     "peering list": "",
     "peering read": "-name shop",

@@ -13,6 +13,7 @@ from pyconsul_agent.state.entry_rules import EntryRules
 from pyconsul_agent.structs import config_entry as entries
 from pyconsul_agent.structs import config_routing as routing
 from pyconsul_agent.structs.catalog import AccessLogsConfig, EnvoyExtension
+from pyconsul_agent.structs.config_api_gateway import HEADERS_KB_MAX
 from pyconsul_agent.structs.config_kinds import PROXY_GLOBAL, WILDCARD, ConfigEntry
 from pyconsul_agent.structs.config_options import (
     CIPHER_SUITES,
@@ -92,6 +93,8 @@ def _service_problems(entry: entries.ServiceConfigEntry) -> Problems:
 def _service_field_problems(entry: entries.ServiceConfigEntry) -> Problems:
     if entry.balance_inbound_connections not in CONNECTION_BALANCE_MODES:
         yield f"invalid value for balance_inbound_connections: {entry.balance_inbound_connections}"
+    if not 0 <= (entry.max_request_headers_kb or 0) <= HEADERS_KB_MAX:
+        yield f"MaxRequestHeadersKB must be at most {HEADERS_KB_MAX}"
     upstreams = entry.upstream_config
     if upstreams is not None and entry.destination is not None:
         yield "UpstreamConfig and Destination are mutually exclusive for service defaults"

@@ -146,6 +146,7 @@ def _with_service_defaults(reply: ServiceConfigResponse, service: ServiceConfigE
         "protocol": service.protocol,
         "balance_inbound_connections": service.balance_inbound_connections,
         "max_inbound_connections": max(0, service.max_inbound_connections),
+        "max_request_headers_kb": service.max_request_headers_kb,
         "local_connect_timeout_ms": max(0, service.local_connect_timeout_ms),
         "local_request_timeout_ms": max(0, service.local_request_timeout_ms),
     }

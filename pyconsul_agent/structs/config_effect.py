@@ -24,6 +24,8 @@ AFTER_1_16 = {
     ("MeshConfigEntry", "ValidateClusters"): "later_mesh_fields",
     ("MeshHTTPConfig", "Incoming"): "later_mesh_fields",
     ("LinkedService", "DisableAutoHostRewrite"): "later_mesh_fields",
+    ("RemoteJWKS", "UseSNI"): "later_mesh_fields",
+    ("ServiceConfigEntry", "MaxRequestHeadersKB"): "gateway_limits",
     ("APIGatewayConfigEntry", "Defaults"): "gateway_limits",
     ("APIGatewayListener", "MaxRequestHeadersKB"): "gateway_limits",
     ("HTTPService", "Limits"): "gateway_limits",

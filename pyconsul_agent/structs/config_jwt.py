@@ -69,6 +69,8 @@ class RemoteJWKS(Open):
     request_timeout_ms: int = wire("RequestTimeoutMs", default=0, json_omit=True)
     cache_duration: Duration = wire("CacheDuration", default=Duration(0), json_omit=True)
     fetch_asynchronously: bool = wire("FetchAsynchronously", default=False, json_omit=True)
+    use_sni: bool = newer_field("UseSNI", default=False)
+    """Stored for clients that read it back. Envoy is always told to send SNI."""
     retry_policy: JWKSRetryPolicy | None = wire("RetryPolicy", default=None, json_omit=True)
     jwks_cluster: JWKSCluster | None = wire("JWKSCluster", default=None, json_omit=True)
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.structs.catalog import NodeService
+from pyconsul_agent.structs.config_api_gateway import HEADERS_KB_MAX
 from pyconsul_agent.wire.xds import Document
 from pyconsul_agent.xds import access_logs, elements
 from pyconsul_agent.xds.settings import HTTP2_PROTOCOLS, Settings
@@ -66,7 +67,10 @@ def http_filter(
         "access_log": access_logs.traffic_logs(service.proxy.access_logs),
         **overrides,
     }
-    if (tracing := Settings(service.proxy.config).message("envoy_listener_tracing_json", TRACING_TYPE)) is not None:
+    settings = Settings(service.proxy.config)
+    if not config.get("max_request_headers_kb") and (size := settings.number("max_request_headers_kb", HEADERS_KB_MAX)):
+        config["max_request_headers_kb"] = size
+    if (tracing := settings.message("envoy_listener_tracing_json", TRACING_TYPE)) is not None:
         config["tracing"] = tracing
     return elements.http_proxy(stat_prefix, config, *(GRPC_FILTERS if protocol == "grpc" else ()), *filters)
 

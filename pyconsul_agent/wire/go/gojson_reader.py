@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, NoReturn
 
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import fields, is_record
+from pyconsul_agent.structs.absent_fields import is_unset_absent_field
 from pyconsul_agent.structs.base import Duration, GoTime
 from pyconsul_agent.structs.catalog import ServiceConnect
 from pyconsul_agent.structs.checks import IGNORED_CHECK_KEYS, CheckType, Expectation
@@ -333,7 +334,10 @@ def _decode_struct(struct_type: Any, rules: _DecodeRules, value: Any, path: str)
     for name, item in value.items():
         field = fields.get(name.lower())
         if field is None:
-            if not _is_ignored_field(struct_type, name.lower(), rules):
+            if not (
+                _is_ignored_field(struct_type, name.lower(), rules)
+                or is_unset_absent_field(struct_type, name.lower(), item)
+            ):
                 raise UnknownField(name)
         elif item is not None:
             attribute, go_name, convert, is_snake, final_type = field

@@ -18,6 +18,7 @@ from functools import cache
 from typing import Any, cast
 
 from pyconsul_agent.primitives.record import Record, fields, is_record
+from pyconsul_agent.structs.absent_fields import is_unset_absent_field
 from pyconsul_agent.structs.base import Duration, Float32, GoTime
 from pyconsul_agent.structs.catalog import ExposeConfig
 from pyconsul_agent.structs.checks import IGNORED_FILE_CHECK_KEYS, CheckType, Expectation
@@ -161,6 +162,8 @@ class _Decoder:
             item = value[key]
             field = fields.get(fold(key))
             if field is None and (struct_type, fold(key)) in self._rules.passed_over:
+                continue
+            if field is None and self._rules is _WEAK_RULES and is_unset_absent_field(struct_type, fold(key), item):
                 continue
             field_path = f"{path}.{field.shown if field else key}".lstrip(".")
             if field is not None and field.attribute in values and fold(key) != fold(field.shown):

@@ -66,3 +66,55 @@ def test_empty_blocks_sent_by_nomad_do_not_count_as_newer_fields(service, part):
 def test_entry_validation_matches_consul(kind, fields, words):
     with pytest.raises(RPCError, match=words):
         validate_entry(decode_entry({"Kind": kind, "Name": "global" if kind == "proxy-defaults" else "a", **fields}))
+
+
+def test_field_that_pyconsul_lacks_is_refused_by_name_unless_it_is_zero():
+    def defaults(**fields):
+        return {"Kind": "service-defaults", "Name": "a", **fields}
+
+    def limits(rate):
+        return {"InstanceLevel": {"RequestsPerSecond": rate, "RequestsMaxBurst": 0, "Routes": None}}
+
+    def proxy(port):
+        upstream = {"DestinationName": "db", "LocalBindPort": 2, "DestinationPort": port}
+        return {
+            "Kind": "connect-proxy",
+            "Name": "p",
+            "Port": 1,
+            "Proxy": {"DestinationServiceName": "a", "Upstreams": [upstream]},
+        }
+
+    config, register = "/v1/config", "/v1/agent/service/register"
+
+    async def scenario(run):
+        for path, name, zero, other in (
+            (config, "RateLimits", defaults(RateLimits=limits(0)), defaults(RateLimits=limits(5))),
+            (config, "rate_limits", defaults(rate_limits=[{}]), defaults(rate_limits=[limits(5)])),
+            (config, "Partition", defaults(Partition=""), defaults(Partition="team")),
+            (config, "Protocl", defaults(Namespace=None), defaults(Protocl="")),
+            (register, "AI", {"Name": "a", "AI": {}}, {"Name": "a", "AI": {"Role": "ai-agent"}}),
+            (register, "DestinationPort", proxy(""), proxy("admin")),
+        ):
+            assert (await send(run, path, zero))[0] == 200, name
+            status, text = await send(run, path, other)
+            assert status == 400 and f'"{name}"' in text
+
+    with_agents(scenario)
+
+
+def test_fields_of_consul_1_22_are_stored_and_reach_the_proxy():
+    remote = {"URI": "https://keys.example.com/", "UseSNI": True}
+    defaults = {"Kind": "service-defaults", "Name": "a", "MaxRequestHeadersKB": 96}
+
+    async def scenario(run):
+        for entry in (defaults, {"Kind": "jwt-provider", "Name": "p", "JSONWebKeySet": {"Remote": remote}}):
+            assert await send(run, "/v1/config", entry, node="client1") == (200, "true")
+        assert (await run.json("client1", "/v1/config/jwt-provider/p"))["JSONWebKeySet"]["Remote"]["UseSNI"]
+        assert (await run.json("client1", "/v1/config/service-defaults/a"))["MaxRequestHeadersKB"] == 96
+        service = {"Name": "a", "Port": 1, "Connect": {"SidecarService": {}}}
+        assert (await send(run, "/v1/agent/service/register", service, node="client1"))[0] == 200
+        proxy = await run.json("client1", "/v1/agent/service/a-sidecar-proxy")
+        assert proxy["Proxy"]["Config"]["max_request_headers_kb"] == 96
+        assert "at most 8192" in (await send(run, "/v1/config", defaults | {"MaxRequestHeadersKB": 8193}))[1]
+
+    with_agents(scenario)

@@ -55,7 +55,7 @@ def test_newer_entry_fields_are_accepted():
         for entry in (router, route(), gateway):
             assert (await send(run, "/v1/config", entry, node="client1"))[0] == 200, entry["Kind"]
         for entry, key in (
-            (route(JWT={"Providers": []}), "Filters.JWT"),
+            (route(JWT={"Providers": [{"Name": "p"}]}), "Filters.JWT"),
             (gateway | {"TLS": {"Enabled": True}}, "TLS"),
         ):
             assert f'{key}"' in (await send(run, "/v1/config", entry))[1]
