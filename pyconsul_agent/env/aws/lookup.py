@@ -4,7 +4,7 @@ It reads the `provider=aws` settings as JSON. Its last output line is a JSON lis
 
 botocore holds the GIL while it loads its models, never frees their memory, and cannot be interrupted. A separate
 process shields the agent from this, and gives each lookup fresh credentials. Of pyconsul, it imports only
-`tls.machine_cas`.
+`env.machine_cas`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
 
-from pyconsul_agent.tls.machine_cas import trust_machine_cas
+from pyconsul_agent.env.machine_cas import trust_machine_cas
 
 REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""

@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from pyconsul_agent.agent.watch_post import HTTPPoster
 from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import build_api
+from pyconsul_agent.env import machine_cas
 from pyconsul_agent.env.base import serve_streams
 from pyconsul_agent.env.real import real_env
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.checks import CheckType
-from pyconsul_agent.tls import machine_cas
 from pyconsul_agent.tls.client import client_context, system_trust_context
 from pyconsul_agent.tls.contexts import CheckTLS, TLSMaterial, TLSSettings
 from pyconsul_agent.watch.handler import HTTP
