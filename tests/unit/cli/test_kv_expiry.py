@@ -118,10 +118,10 @@ def test_import_warns_when_removing_expiry():
 @pytest.mark.parametrize(("status", "warns"), [(404, False), (501, False), (403, True)])
 def test_import_succeeds_if_expiries_cannot_be_read(status, warns):
     def answer(method, *_):
-        return (status, b"no") if method == "GET" else (200, True)
+        return (status, b"no") if method != "PUT" else (200, True)
 
     code, out, err, requests = run_command(["kv", "import", '[{"key": "a"}, {"key": "b"}]'], answer)
-    assert (code, out, len(requests)) == (0, "Imported: a\nImported: b\n", 3)
+    assert (code, out, len(requests)) == (0, "Imported: a\nImported: b\n", 5)
     assert "cannot tell whether" in err if warns else not err
 
 
