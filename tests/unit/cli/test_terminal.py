@@ -75,7 +75,7 @@ def test_file_import_and_export_show_progress(tmp_path):
     assert err.startswith("\rExporting: 0.0 MiB\x1b[K\rExporting: 0.2 MiB") and err.endswith("\r\x1b[K")
     path = tmp_path / "keys.json"
     path.write_text(json.dumps([{"key": pair["Key"], "flags": 0, "value": pair["Value"]} for pair in pairs]))
-    with server(lambda method, *_: (200, [] if method == "GET" else b"true")) as address:
+    with server(lambda method, *_: (200, b"true") if method == "PUT" else (404, b"")) as address:
         code, out, err = run_command(f"kv import @{path}", address, err=Terminal())
     assert (code, out.count("Imported: ")) == (0, 4)
     assert [text for text in err.split("\r") if "%" in text][-1] == "Importing: 100 % of 4 keys\x1b[K"
