@@ -14,6 +14,7 @@ import os
 import re
 import ssl
 import sys
+import tempfile
 import urllib.request
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -60,10 +61,11 @@ def _ca_bundle() -> str | None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     trust_machine_cas(context)
     certificates = context.get_ca_certs(binary_form=True)
-    # The file is in memory, because the disk may be read-only, and this process may be killed before it cleans up.
-    descriptor = os.memfd_create("cas")
-    with open(descriptor, "w", encoding="ascii", closefd=False) as file:
+    # The file has no name, because this process may be killed before it cleans up. With a read-only root, a container
+    # can still write to /dev/shm. Some builds of Python lack `os.memfd_create`.
+    with tempfile.TemporaryFile("w", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as file:  # noqa: S108
         file.writelines(map(ssl.DER_cert_to_PEM_cert, certificates))
+        descriptor = os.dup(file.fileno())
     return f"/proc/self/fd/{descriptor}" if certificates else None
 
 

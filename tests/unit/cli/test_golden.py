@@ -333,7 +333,7 @@ def test_kv_export_and_import_round_trip():
     writes = []
 
     def answer(method, target, body, headers):
-        if target.startswith("/v1/kv-expiry/"):  # Consul lacks this route
+        if method != "PUT":  # the queries before an import, which it can do without
             return 404, b""
         writes.append((method, target, body))
         return 200, b"true"
