@@ -11,6 +11,18 @@ from pyconsul_agent.primitives.record import Record
 ROOT_UID = 0
 
 
+def close_to_readers(directory: str) -> bool:
+    """Shut out the other users who can only read a directory, and return whether there were any.
+
+    Consul lets everyone read its snapshots, which hold the tokens and the CA's key. Its group keeps its access.
+    """
+    mode = stat.S_IMODE(os.stat(directory).st_mode)
+    if not mode & stat.S_IRWXO or mode & stat.S_IWOTH:
+        return False
+    os.chmod(directory, mode & ~stat.S_IRWXO)
+    return True
+
+
 class FileAccess(Record):
     """The owner, group and mode for new files. Those who could only read the existing file get no access."""
 

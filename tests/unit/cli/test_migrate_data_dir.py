@@ -23,6 +23,7 @@ from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
+from pyconsul_agent.wire.snapshot import write_archive
 from tests.support.consul_logs import CANDIDATE, chunks_at_fixed_offsets, kv_command, write_bolt_log, write_wal
 from tests.support.memory_net import Recorder
 from tests.unit.cli.systemd_support import command
@@ -399,3 +400,63 @@ def test_server_starts_if_it_cannot_write_the_marker(raft):
     log = Recorder()
     assert load(raft, log)[1] == 5
     assert [message.startswith("cannot write the file") for message in log.messages("warn")] == [True]
+
+
+@BACKENDS
+def test_data_that_would_stop_working_needs_force(raft, write_log):
+    entry = {"Kind": "service-defaults", "Name": "web", "EnvoyExtensions": [{"Name": "builtin/lua", "Required": True}]}
+    body = b"".join(
+        msgpack.packb(part, use_bin_type=False) for part in (entry["Kind"], {"Op": "upsert", "Entry": entry})
+    )
+    write_log(raft, [*puts(2, 11), replace(put(12), data=b"\x16" + msgpack.packb(body, use_bin_type=False))], TERM)
+    before = contents(raft.parent)
+    code, output = migrate(raft)
+    assert code == 2 and "service-defaults/web" in output and "-force" in output
+    assert contents(raft.parent) == before
+    code, output = migrate(raft, "-force")
+    assert code == 0 and "service-defaults/web" in output
+    assert consul_marker.has_marker(str(raft))
+
+
+@pytest.mark.parametrize(("mode", "new_mode"), [(0o755, 0o750), (0o2775, 0o2770), (0o711, 0o710), (0o777, 0o777)])
+def test_those_who_could_only_read_consuls_snapshots_are_shut_out(raft, mode, new_mode):
+    write_bolt_log(raft, puts(2, 12), TERM)
+    raft.chmod(mode)
+    assert migrate(raft)[0] == 0
+    assert raft.stat().st_mode & 0o7777 == new_mode
+    raft.chmod(mode)  # as an earlier release has left it
+    assert load(raft) == CONVERTED
+    assert raft.stat().st_mode & 0o7777 == new_mode
+
+
+def test_log_with_another_device_than_its_folder_is_converted(raft, monkeypatch):
+    """Every file on an overlay file system looks like that."""
+    write_bolt_log(raft, puts(2, 12), TERM)
+    monkeypatch.setattr(os.path, "ismount", os.path.isfile)
+    assert migrate(raft)[0] == 0
+
+
+@pytest.fixture
+def check_configuration(tmp_path):
+    """Run `migrate check` on an empty state and a configuration file with this text."""
+    state = b"".join(StateMachine(Store(), lambda: 0.0).snapshot()())
+    archive = write_archive(SnapshotMeta(index=1, term=1, size=len(state)), [state], 0)
+    (tmp_path / "state.snap").write_bytes(b"".join(archive))
+
+    def check(text):
+        (tmp_path / "a.hcl").write_text(f'bind_addr = "127.0.0.1"\n{text}')
+        return command("migrate", "check", f"-snapshot={tmp_path}/state.snap", f"{tmp_path}/a.hcl")[:2]
+
+    return check
+
+
+@pytest.mark.parametrize("key", ["retry_join", "retry_join_wan"])
+def test_join_that_cannot_work_would_stop_working(check_configuration, key):
+    code, out = check_configuration(f'server = true\n{key} = ["provider=linode tag_name=consul"]')
+    assert code == 2 and out.count(f"{key}: cloud auto-join will find no servers") == 1
+    assert check_configuration(f'server = true\n{key} = ["provider=aws tag_key=a tag_value=b"]')[0] == 0
+
+
+def test_scripts_may_be_enabled_in_a_file_that_was_not_named(check_configuration):
+    code, out = check_configuration('check { name = "a", args = ["/bin/true"], interval = "1s" }')
+    assert code == 0 and "Scripts are disabled" not in out
