@@ -32,7 +32,7 @@ from pyconsul_agent.state import session as sessions
 from pyconsul_agent.state import txn as transactions
 from pyconsul_agent.state.store import Txn
 from pyconsul_agent.structs.base import Duration, wire
-from pyconsul_agent.structs.commands import IGNORE_UNKNOWN, CommandType
+from pyconsul_agent.structs.commands import FEATURE_GATES, IGNORE_UNKNOWN, CommandType
 from pyconsul_agent.structs.config_kinds import entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.structs.coordinate import Coordinate
@@ -328,7 +328,7 @@ def _unimplemented_handler(kind: int) -> Handler:
 def find_handler(kind: int) -> Handler | None:
     """Return the handler for a type byte, or None if the command must be skipped. Raises UnknownCommand."""
     handler = HANDLERS.get(kind & ~IGNORE_UNKNOWN)
-    if handler is None and not kind & IGNORE_UNKNOWN:
+    if handler is None and not kind & IGNORE_UNKNOWN and kind != FEATURE_GATES:
         if kind in UNIMPLEMENTED_COMMANDS:
             return _unimplemented_handler(kind)
         raise UnknownCommand(f"unknown command type {kind} in the log: written by a newer version?")

@@ -70,3 +70,7 @@ class CommandType(enum.IntEnum):
 
 IGNORE_UNKNOWN = 0x80
 """A bit in a command's first byte that makes servers skip the command if they do not know its type."""
+
+FEATURE_GATES = 45
+"""The type of the feature gates that a leader stores unasked since Consul 2.1. They only choose between behaviors of
+Consul's own code, and such a leader writes them again, so they are skipped."""

@@ -43,7 +43,7 @@ class ListMachine:
     def restore_record(self, index):
         return b""
 
-    def restore(self, chunks, bytes_max=None):
+    def restore(self, chunks, bytes_max=None, drops_unknown=False):
         data = b"".join(chunks)
         if data == b"bad":
             raise DecodeError("bad state")

@@ -38,7 +38,9 @@ class StateMachine(Protocol):
         The returned function serializes it on a worker thread.
         """
 
-    def restore(self, chunks: Iterable[bytes], bytes_max: int | None = None) -> Callable[[], None] | None:
+    def restore(
+        self, chunks: Iterable[bytes], bytes_max: int | None = None, *, drops_unknown: bool = False
+    ) -> Callable[[], None] | None:
         """Build the state from a snapshot's bytes on a worker thread. Raises ConsulError if they are invalid.
 
         Raises StateTooLarge as soon as the state exceeds `bytes_max`.

@@ -83,7 +83,7 @@ class Persister:
         source = await self.storage.open_snapshot(snapshot.id)
         started_at = self._now()
         try:
-            swap_state = await self._blocking(lambda: self._fsm.restore(source.chunks()))
+            swap_state = await self._blocking(lambda: self._fsm.restore(source.chunks(), drops_unknown=True))
             if swap_state is not None:
                 swap_state()
             self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
@@ -127,7 +127,7 @@ class Persister:
         self.before_restore()
         started_at = self._now()
         try:
-            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks()))
+            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks(), drops_unknown=True))
         except StorageError:
             raise
         except ConsulError as error:

@@ -13,13 +13,14 @@ import msgpack
 import pytest
 
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.errors import StorageError
+from pyconsul_agent.errors import DecodeError, StorageError
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft import consul_marker, log_file
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
@@ -47,7 +48,7 @@ async def on_this_thread(work):
     return work()
 
 
-def write_snapshot(raft, index):
+def write_snapshot(raft, index, more_records=()):
     machine = StateMachine(Store(), lambda: 0.0)
     for entry in puts(1, index):
         machine.apply(entry)
@@ -55,7 +56,7 @@ def write_snapshot(raft, index):
     meta = SnapshotMeta(index=index, term=TERM, configuration=configuration, configuration_index=1)
     files = SnapshotFiles(str(raft / "snapshots"), blocking=on_this_thread, wall_ns=lambda: 10**18, log=Recorder())
     files.prepare()
-    asyncio.run(files.create(meta, machine.snapshot()))
+    asyncio.run(files.create(meta, lambda: [*machine.snapshot()(), *more_records]))
 
 
 @pytest.fixture
@@ -460,3 +461,53 @@ def test_join_that_cannot_work_would_stop_working(check_configuration, key):
 def test_scripts_may_be_enabled_in_a_file_that_was_not_named(check_configuration):
     code, out = check_configuration('check { name = "a", args = ["/bin/true"], interval = "1s" }')
     assert code == 0 and "Scripts are disabled" not in out
+
+
+def later_record(kind):
+    """Return a record or command of a type that Consul added after 1.16.4. Its fields are made up."""
+    return bytes([kind]) + msgpack.packb({"Policy": {"ModifyIndex": 35}}, use_bin_type=False)
+
+
+@pytest.mark.parametrize("kind", [45, 45 | 0x80])
+def test_feature_gates_stop_neither_a_conversion_nor_a_restore(raft, kind):
+    write_snapshot(raft, 6, [later_record(kind)])
+    write_bolt_log(raft, [replace(put(7), data=later_record(kind)), put(8)], TERM)
+    code, output = migrate(raft)
+    assert code == 0 and "Nothing found that would stop working." in output
+    machine = StateMachine(Store(), lambda: 0.0)
+    machine.apply(put(1))
+    header, *records = machine.snapshot()()
+    store = Store()
+    StateMachine(store, lambda: 0.0).restore([header, later_record(kind), *records])()
+    assert list(store.tables.kvs.rows) == [b"key1"]
+
+
+@pytest.mark.parametrize(
+    ("records", "data", "loss"),
+    [
+        ([later_record(44)], put(7).data, "records of the unknown type 44"),
+        ([], later_record(46 | 0x80), "commands of the unknown type 46"),
+        (
+            [b"\x03" + msgpack.packb({"ID": "0" * 8 + "-0000" * 4 + "0" * 8, "Mood": "fine"})],
+            put(7).data,
+            "Session.Mood",
+        ),
+    ],
+)
+def test_other_unknown_data_is_named_and_needs_force(raft, records, data, loss):
+    write_snapshot(raft, 6, records)
+    write_bolt_log(raft, [replace(put(7), data=data)], TERM)
+    code, output = migrate(raft)
+    assert code == 2 and loss in output
+    assert migrate(raft, "-force")[0] == 0
+
+
+def test_only_a_state_that_the_cluster_already_has_may_lose_unknown_records():
+    store = Store()
+    machine = StateMachine(store, lambda: 0.0)
+    machine.apply(put(1))
+    state = [*machine.snapshot()(), later_record(44)]
+    with pytest.raises(DecodeError, match="type: 44"):
+        machine.restore(state)
+    machine.restore(state, drops_unknown=True)()
+    assert dropped_data.findings(store) == ["not applied since index 1: records of the unknown type 44"]

@@ -117,7 +117,7 @@ class Counter:
     def __init__(self):
         self.state, self.applied = b"", 0
 
-    def restore(self, chunks, bytes_max=None):
+    def restore(self, chunks, bytes_max=None, drops_unknown=False):
         self.state = b"".join(chunks)
 
     def apply(self, entry):

@@ -163,7 +163,7 @@ class Concatenation:
     def __init__(self):
         self.state = b""
 
-    def restore(self, chunks, bytes_max=None):
+    def restore(self, chunks, bytes_max=None, drops_unknown=False):
         restored_state = b"".join(chunks)
         return lambda: setattr(self, "state", restored_state)
 
