@@ -338,3 +338,21 @@ def test_step_from_before_the_oldest_release_needs_a_stopped_agent(system):
     assert "Upgrade every machine to 0.11.0 first, or stop all agents" in err
     system.state = "inactive dead"
     assert (command("upgrade", "2")[0], active()) == (0, "2")
+
+
+@pytest.mark.parametrize("module", ["_ctypes", "_ssl", "zlib"])
+def test_incomplete_python_is_refused_before_a_release_is_built(system, monkeypatch, module):
+    monkeypatch.setitem(sys.modules, module, None)
+    monkeypatch.setattr(releases, "build", lambda *_, **__: pytest.fail("a release was built"))
+    code, _, err = command("upgrade", "2")
+    assert code == 1
+    assert f"cannot import {module.removeprefix('_')}:" in err
+
+
+def test_client_is_upgraded_without_sqlite_but_a_new_machine_is_refused(system, monkeypatch):
+    monkeypatch.setitem(sys.modules, "_sqlite3", None)
+    assert command("upgrade", "2")[0] == 0
+    monkeypatch.setattr(systemd, "installed_unit", lambda: None)
+    code, _, err = command("upgrade", "3")
+    assert code == 1
+    assert "cannot import sqlite3:" in err
