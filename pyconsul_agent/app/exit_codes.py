@@ -10,3 +10,8 @@ CLEAN_STOP_ENV_VAR = "PYCONSUL_CLEAN_STOP"
 If it is set to 1, exit code 1 is reserved for failures that a restart may fix. Stopping on a signal then exits with 0,
 and a cloned agent exits with 78.
 """
+PLANNED_RESTARTS_ENV_VAR = "PYCONSUL_PLANNED_RESTARTS"
+"""An environment variable for a unit that was written for Consul, and relies on its exit codes.
+
+If it is set to 1, only the signal for a restart exits with 0, and the applications' sockets stay open meanwhile.
+"""

@@ -144,3 +144,15 @@ def test_early_reload_signal_and_metrics_signal_are_acted_on(agent):
     agent.signal(signal.SIGUSR1)
     wait_for(lambda: "[G] 'consul.runtime.alloc_bytes': " in agent.err, "the metrics")
     assert agent.wait_leader()
+
+
+@pytest.mark.gate
+def test_consuls_unit_keeps_sockets_and_consuls_exit_code(tmp_path_factory):
+    agent = Agent(tmp_path_factory.mktemp("r"), worker_ip("127.0.184.2"), "a", "-server", "-bootstrap")
+    agent.environ |= {"PYCONSUL_PLANNED_RESTARTS": "1"}
+    with closing(agent.start()), connect(agent) as connection:
+        stop_with_open_connection(agent, connection)
+        agent.start()
+        assert connection.getresponse().read() == b"blue"
+        agent.signal(signal.SIGTERM)
+        assert agent.ended() == 1

@@ -6,7 +6,7 @@ import pwd
 import stat
 from types import SimpleNamespace
 
-from pyconsul_agent.cli import releases, systemd, unit_order
+from pyconsul_agent.cli import agent_process, releases, switched, systemd, unit_order
 from pyconsul_agent.cli.commands import install, install_outcome
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
 from pyconsul_agent.cli.main import main
@@ -59,6 +59,8 @@ def fake_system(tmp_path, monkeypatch):
     paths = {
         install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
         systemd: ("UNIT_FILE", "CONSUL_DROP_IN"),
+        switched: ("RECORD_FILE", "LAUNCHER"),
+        agent_process: ("PROC",),
         releases: ("INSTALL_DIR", "COMMAND_PATH"),
     }
     for module, names in paths.items():

@@ -1,77 +1,184 @@
-"""What the agent's unit inherits from Consul's. tests/integration/test_from_consul.py has the real systemd."""
+"""The parts of the switch from Consul. tests/integration/test_from_consul*.py have the real systemd."""
+
+import dataclasses
+import errno
+import os
+import socket
+import stat
 
 import pytest
 
-from pyconsul_agent.cli import systemd
-from pyconsul_agent.cli.commands.install_from_consul import access_advice
+from pyconsul_agent.cli import agent_process, consul_package, consul_unit, switched, systemd
+from pyconsul_agent.cli.commands.install_in_unit import access_advice
 from pyconsul_agent.cli.commands.install_switch import missing_voters_obstacle
-from pyconsul_agent.cli.consul_unit import inherited_settings
-from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.config.options import Options, Ports
-from tests.unit.cli.systemd_support import PROGRAM, command, fake_system
+from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
+from tests.unit.cli.systemd_support import command, fake_system
 
-UNIT_TEXT = """# /etc/systemd/system/consul.service
-[Unit]
-Description=Consul
-RequiresMountsFor=/opt/consul
-[Service]
-User = consul
-ExecStartPre=/bin/mkdir -p /run/consul
-ExecStart=/usr/bin/consul agent \\
-# a comment inside of a continued line
-    -config-dir=/etc/consul.d
-ExecStop=/usr/bin/consul leave
-Restart=always
-DynamicUser=no
-[Install]
-WantedBy=multi-user.target
-
-# /etc/systemd/system/consul.service.d/proxy.conf
-[Service]
-Environment="A=b c" \\
-    D=e
-"""
+STATUS = "Uid:\t99\t99\nGid:\t2\t2\nGroups:\t2 44\nCapEff:\t{:016x}\nCapAmb:\t{:016x}\n"
+PYTHON = "/usr/bin/python3.15"
 
 
-def test_everything_but_the_start_and_the_stop_is_inherited():
-    assert inherited_settings(UNIT_TEXT) == {
-        "[Unit]": ["RequiresMountsFor=/opt/consul"],
-        "[Service]": ["ExecStartPre=/bin/mkdir -p /run/consul", "DynamicUser=no", 'Environment="A=b c"  D=e'],
-    }
+@pytest.fixture
+def system(tmp_path, monkeypatch):
+    return fake_system(tmp_path, monkeypatch)
 
 
-@pytest.mark.parametrize("line", ["DynamicUser=yes", "RootDirectory=/srv", "LoadCredentialEncrypted=token"])
-def test_setting_that_cannot_move_is_refused_by_name(line):
-    with pytest.raises(Failure, match=line.partition("=")[0]):
-        inherited_settings(f"{UNIT_TEXT}{line}\n")
+@pytest.fixture
+def machine(system, tmp_path):
+    """The record of a switched machine, whose program is still Consul's."""
+    (tmp_path / "consul").write_text("Consul")
+    machine = switched.Machine(
+        unit="consul-server.service", program=str(tmp_path / "consul"), data_dir=str(tmp_path / "data"), settings=()
+    )
+    switched.save(machine)
+    return machine
 
 
-def test_later_install_keeps_the_flags_of_consul(tmp_path, monkeypatch):
-    fake_system(tmp_path, monkeypatch)
-    assert command("install", "-bind=10.0.0.9", "-node=old")[0] == 0
-    standard_flags = systemd.installed_unit().flags[:2]
-    inherited_flags = ("-bind=10.0.0.9", "-encrypt=cg8StVXbQJ0gPvMd9o7yrg==")
-    systemd.UNIT_FILE.write_text(systemd.Unit((PROGRAM,), (*inherited_flags, *standard_flags, "-node=old")).text())
-    systemd.CONSUL_DROP_IN.touch()
-    assert command("install", "-node=new")[0] == 0
-    assert systemd.installed_unit().flags == (*inherited_flags, *standard_flags, "-node=new")
+def add_process(words, executable, cgroup="0::/system.slice/consul.service", *, namespace="1", capabilities=(0, 0)):
+    for name, target in (("self/ns/pid", "1"), ("7/ns/pid", namespace), ("7/exe", executable), ("7/cwd", "/srv")):
+        (link := agent_process.PROC / name).parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(target)
+    files = {"cmdline": "".join(f"{word}\0" for word in words.split()), "environ": "A=b=c\0", "cgroup": f"{cgroup}\n"}
+    for name, text in (files | {"status": STATUS.format(*capabilities)}).items():
+        (agent_process.PROC / "7" / name).write_text(text)
 
 
-def test_new_installation_does_not_inherit_the_settings_of_an_earlier_switch(tmp_path, monkeypatch):
-    fake_system(tmp_path, monkeypatch)
-    systemd.CONSUL_DROP_IN.touch()
+@pytest.mark.parametrize(
+    ("words", "executable", "program", "is_ours"),
+    [
+        ("/x/consul agent -ui", "/x/consul", "/x/consul", False),
+        ("/x/consul agent -ui", "/x/consul (deleted)", "/x/consul", False),
+        ("/x/consul agent -ui", "/y/consul-1.16.4", "/x/consul", False),
+        ("./consul agent -ui", "/srv/consul", "/srv/consul", False),
+        ("/opt/r/libexec/consul -P /x/consul agent -ui", PYTHON, "/x/consul", True),
+        ("python -m pyconsul_agent agent -ui", PYTHON, PYTHON, True),
+    ],
+)
+def test_agent_is_found_with_the_path_that_started_it(system, words, executable, program, is_ours):
+    add_process(words, executable)
+    (agent,) = agent_process.find_all()
+    assert (agent.program, agent.is_ours, agent.flags, agent.environ) == (program, is_ours, ("-ui",), {"A": "b=c"})
+    assert (agent.unit, agent.uid, agent.gid, agent.groups) == ("consul.service", 99, 2, (2, 44))
+
+
+@pytest.mark.parametrize(
+    ("words", "executable"),
+    [
+        ("/x/nomad agent", "/x/nomad"),
+        ("/x/consul snapshot agent", "/x/consul"),
+        ("/bin/sh /x/start-consul agent", "/bin/dash"),
+        ("sudo /x/consul agent", "/usr/bin/sudo"),
+        ("python /x/consul snapshot agent", PYTHON),
+    ],
+)
+def test_wrappers_and_other_programs_are_no_agents(system, words, executable):
+    add_process(words, executable)
+    assert agent_process.find_all() == []
+
+
+@pytest.mark.parametrize(
+    ("cgroup", "namespace", "units"),
+    [
+        ("3:cpu:/\n1:name=systemd:/system.slice/a.service", "1", ["a.service"]),
+        ("0::/system.slice/system-consul.slice/consul@dc1.service", "1", ["consul@dc1.service"]),
+        ("0::/user.slice/user-1.slice/user@1.service/app.slice/consul.service", "1", []),
+        ("0::/user.slice/user-1.slice/session-2.scope", "1", []),
+        ("0::/system.slice/containerd.service", "2", []),
+    ],
+)
+def test_only_the_agents_of_system_units_count(system, cgroup, namespace, units):
+    add_process("/x/consul agent", "/x/consul", cgroup, namespace=namespace)
+    assert [agent.unit for agent in agent_process.find_all()] == units
+
+
+@pytest.mark.parametrize(("capabilities", "expected"), [((1024, 0), True), ((1024, 1024), False), ((0, 0), False)])
+def test_capability_of_the_file_is_told_from_that_of_the_unit(system, capabilities, expected):
+    add_process("/x/consul agent", "/x/consul", capabilities=capabilities)
+    assert agent_process.find_all()[0].has_file_capability == expected
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_main_process", "setting_count", "reason"),
+    [
+        ({}, True, 3, ""),
+        ({"KillMode": "control-group"}, True, 4, ""),
+        ({"ExecStop": "{ path=/usr/bin/consul }"}, True, 3, "its ExecStop runs first"),
+        ({"RestartKillSignal": ""}, True, 0, "systemd is older than version 244"),
+        ({}, False, 0, "its wrapper does not start the agent with `exec`"),
+    ],
+)
+def test_restarts_are_planned_where_the_unit_allows_it(
+    system, monkeypatch, changes, is_main_process, setting_count, reason
+):
+    monkeypatch.setattr(
+        systemd, "show_units", lambda *_: [{"RestartKillSignal": "15", "KillMode": "process"} | changes]
+    )
+    settings, actual_reason = consul_unit.plan_restarts("consul.service", is_main_process=is_main_process)
+    assert (len(settings), actual_reason) == (setting_count, reason)
+
+
+def test_drop_in_escapes_the_path(machine):
+    text = consul_unit.drop_in_text(dataclasses.replace(machine, program="/my apps/1%:2/consul"))
+    assert text.endswith(":/my\\ apps/1%%\\:2/consul\n")
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_program_comes_back_as_it_was_although_each_step_is_repeated(machine, tmp_path, is_link):
+    program, release = tmp_path / "consul", tmp_path / "release"
+    release.mkdir()
+    if is_link:
+        program.symlink_to(program.rename(tmp_path / "consul-1.16.4").name)
+    for _ in range(2):
+        consul_package.keep_program(machine)
+        switched.write_launchers(machine, release)
+    assert switched.launched_release() == release and program.read_text() == switched.LAUNCHER.read_text()
+    assert program.lstat().st_mode == stat.S_IFREG | 0o755
+    for _ in range(2):
+        consul_package.put_program_back(machine)
+    assert (program.read_text(), program.is_symlink()) == ("Consul", is_link)
+    assert not os.path.lexists(machine.kept_program)
+
+
+def test_launcher_is_never_kept_as_consuls_program(machine, tmp_path):
+    consul_package.keep_program(machine)
+    switched.write_launchers(machine, tmp_path)
+    machine.kept_program.unlink()
+    consul_package.keep_program(machine)
+    code, _, err = command("install", "-remove")
+    assert code == 2 and f"put it at {machine.kept_program}" in err
+
+
+def test_rpm_is_protected_until_the_way_back(machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(consul_package, "PROTECTED_DIRS", (tmp_path, tmp_path / "missing"))
+    monkeypatch.setattr(consul_package, "_query", lambda program, *_: "consul" if program == "rpm" else "")
+    consul_package.keep_program(machine)
+    assert [path.read_text() for path in tmp_path.glob("**/*.conf")] == ["consul\n"]
+    consul_package.release_package()
+    assert list(tmp_path.glob("**/*.conf")) == []
+
+
+def test_switched_machine_gets_no_second_agent(machine):
     code, _, err = command("install", "-bind=10.0.0.9")
+    assert code == 1 and "runs in consul-server.service" in err and not systemd.UNIT_FILE.exists()
+
+
+def test_advice_without_an_agent_names_the_unit(machine, tmp_path):
+    code, _, err = command("members", f"-http-addr=unix://{tmp_path}/none")
+    assert code == 1 and "systemctl status consul-server.service" in err
+
+
+def test_switch_cannot_interrupt_the_way_back(machine):
+    switched.save(dataclasses.replace(machine, step="returning"))
+    code, _, err = command("install", "-from-consul")
     assert code == 1 and "install -remove" in err
-    assert not systemd.UNIT_FILE.exists()
 
 
-def test_dry_run_of_the_removal_says_that_consul_gets_its_unit_back(tmp_path, monkeypatch):
-    fake_system(tmp_path, monkeypatch)
-    assert command("install", "-bind=10.0.0.9")[0] == 0
+@pytest.mark.parametrize("flag", ["-bind=10.0.0.9", "-remove"])
+def test_machine_that_0_12_has_switched_must_be_moved_first(system, flag):
     systemd.CONSUL_DROP_IN.touch()
-    code, out, _ = command("install", "-remove", "-dry-run")
-    assert code == 0 and "give Consul its unit" in out
-    assert systemd.UNIT_FILE.exists() and systemd.CONSUL_DROP_IN.exists()
+    code, _, err = command("install", flag)
+    assert code == 1 and "install -from-consul" in err and not systemd.UNIT_FILE.exists()
 
 
 def test_advice_names_the_address_if_the_agent_serves_only_https():
@@ -93,3 +200,15 @@ def test_flags_that_would_be_ignored_are_refused(tmp_path, monkeypatch, words):
     fake_system(tmp_path, monkeypatch)
     code, _, err = command("install", *words)
     assert code == 1 and "-from-consul" in err
+
+
+def test_unit_that_forbids_unix_sockets_does_not_stop_the_agent(monkeypatch):
+    attempts = []
+
+    def refuse(family, kind):
+        attempts.append(family)
+        raise OSError(errno.EAFNOSUPPORT, "Address family not supported by protocol")
+
+    monkeypatch.setattr(socket, "socket", refuse)
+    SystemdNotifier({"NOTIFY_SOCKET": "/run/systemd/notify"}).ready()
+    assert attempts == [socket.AF_UNIX]

@@ -8,26 +8,32 @@ import os
 import shutil
 import sqlite3
 import sys
+from contextlib import nullcontext
 
 import msgpack
 import pytest
 
+from pyconsul_agent.cli import switched
+from pyconsul_agent.cli.commands import install_way_back
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.errors import DecodeError, StorageError
+from pyconsul_agent.fsm import snapshot
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft import consul_marker, log_file
-from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles
+from pyconsul_agent.runtime.raft.file_access import FileAccess
+from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, verify_snapshot
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
+from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
+from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.snapshot import write_archive
 from tests.support.consul_logs import CANDIDATE, chunks_at_fixed_offsets, kv_command, write_bolt_log, write_wal
 from tests.support.memory_net import Recorder
-from tests.unit.cli.systemd_support import command
+from tests.unit.cli.systemd_support import command, fake_system
 
 TERM = 3
 BACKENDS = pytest.mark.parametrize("write_log", [write_bolt_log, write_wal], ids=["boltdb", "wal"])
@@ -511,3 +517,50 @@ def test_only_a_state_that_the_cluster_already_has_may_lose_unknown_records():
         machine.restore(state)
     machine.restore(state, drops_unknown=True)()
     assert dropped_data.findings(store) == ["not applied since index 1: records of the unknown type 44"]
+
+
+@pytest.fixture
+def go_back(raft, tmp_path, monkeypatch):
+    """Run `install -remove` on a stopped server whose last configuration has these IDs. Its own is `a`."""
+    fake_system(tmp_path, monkeypatch)
+    monkeypatch.setattr(install_way_back, "become_directory_owner", lambda _: nullcontext())
+    monkeypatch.setattr(FileAccess, "grant", lambda *_: None)
+    monkeypatch.setattr(install_way_back, "_require_storable", lambda *_: None)
+    monkeypatch.setattr(install_way_back, "_wait_for_consul", lambda *_: 0)
+    (raft.parent / "node-id").write_text("a")
+    (tmp_path / "consul.before-pyconsul").write_text("Consul")
+
+    def run(ids, *flags, step="switched"):
+        configuration = Configuration(servers=tuple(Server(id=name, address=f"{name}:8300") for name in ids))
+        change = LogEntry(index=13, term=TERM, type=EntryType.CONFIGURATION, data=encode(configuration))
+        write_bolt_log(raft, [*puts(2, 12), change], TERM)
+        assert migrate(raft)[0] == 0
+        places = {"unit": "consul.service", "program": str(tmp_path / "consul"), "data_dir": str(raft.parent)}
+        switched.save(switched.Machine(**places, settings=(), step=step, servers=("b 10.0.0.2:8301",)))
+        return command("install", "-remove", *flags)[0]
+
+    return run
+
+
+def test_single_server_goes_back_with_a_snapshot_of_all_entries(raft, go_back):
+    assert go_back("a") == 0
+    (name,) = os.listdir(raft / "snapshots")
+    meta = verify_snapshot(str(raft / "snapshots"), name)
+    assert (os.listdir(raft), meta.term, meta.index, meta.configuration_index) == (["snapshots"], 1, 13, 13)
+    store, _ = snapshot.read([(raft / "snapshots" / name / "state.bin").read_bytes()])
+    assert len(store.tables.kvs) == 12
+    assert load(raft.with_name("raft.pyconsul-1"))[2][-1].index == 13
+
+
+def test_server_that_has_left_goes_back_empty_and_knows_the_others(raft, go_back):
+    assert go_back("bc", step="leaving") == 0
+    assert os.listdir(raft) == []
+    assert (raft.parent / "serf/local.snapshot").read_text() == "alive: b 10.0.0.2:8301\n"
+
+
+@pytest.mark.parametrize(("ids", "step"), [("abc", "leaving"), ("abc", "switched"), ("bc", "switched")])
+def test_server_keeps_its_log_unless_this_command_has_made_it_leave(raft, go_back, ids, step):
+    assert go_back(ids, step=step) == 1
+    assert load(raft)[2][-1].index == 13 and switched.read().step == "switched"
+    assert command("install", "-remove", "-force")[0] == 0
+    assert os.listdir(raft) == []
