@@ -53,6 +53,9 @@ def test_error_keeps_class_and_message_after_two_hops(sent, kind):
         ("Must provide node", False, False),
         ("leadership lost while committing log", False, False),
         ("node is not the leader", False, False),
+        ("rpc error making call: raft apply failed: leadership transfer in progress", True, True),
+        ("leadership transfer in progress", False, False),
+        ('raft apply failed: invalid session "raft apply failed: leadership transfer in progress"', False, False),
     ],
 )
 def test_retryable_errors_are_classified(text, read, write):
