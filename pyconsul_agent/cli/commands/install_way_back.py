@@ -219,7 +219,7 @@ def _prepare_data(context: Context, machine: switched.Machine, *, is_checked: bo
         if not is_checked and (program := consul_package.find_program(machine)):
             _require_storable(context, program, store)
         with become_directory_owner(raft):
-            Return(machine.data_dir).prepare_single(log, state_machine.snapshot()())
+            Return(machine.data_dir).prepare_single(log, state_machine.snapshot()(), time.time_ns())
         return
     if is_member and len(servers) == 1:
         raise Failure(f"{UNCHANGED}, because this single server's log is damaged: see the manual's page on recovery")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Iterable, Sequence
 from itertools import count
 from pathlib import Path
@@ -20,6 +19,7 @@ from pyconsul_agent.errors import StorageError
 from pyconsul_agent.runtime.raft.consul_conversion import SNAPSHOTS, Conversion
 from pyconsul_agent.runtime.raft.file_access import FileAccess
 from pyconsul_agent.runtime.raft.log_copy import LogCopy
+from pyconsul_agent.runtime.raft.snapshot_files import NANOSECONDS_PER_MILLISECOND
 from pyconsul_agent.structs.raft import SnapshotMeta
 from pyconsul_agent.wire.snapshot import Checksums, encode_meta
 
@@ -42,9 +42,9 @@ class Return:
                 f"{self._raft} is a mount point, which cannot be replaced: mount {self._data_dir} instead"
             )
 
-    def prepare_single(self, log: LogCopy, state: Iterable[bytes]) -> None:
+    def prepare_single(self, log: LogCopy, state: Iterable[bytes], wall_ns: int) -> None:
         """Prepare a single server, with the `state` at the end of its `log`."""
-        name = f"{FIRST_TERM}-{log.index}-{time.time_ns() // 1_000_000}"
+        name = f"{FIRST_TERM}-{log.index}-{wall_ns // NANOSECONDS_PER_MILLISECOND}"
         snapshot = self._prepared / SNAPSHOTS / name
         access = self._start_over()
         for directory in (snapshot.parent, snapshot):
