@@ -87,8 +87,11 @@ class Site:
         consul_machines.build_package(folder)
         call(os.environ["CONSUL_116"], "tls", "ca", "create", cwd=folder)
         call(os.environ["CONSUL_116"], "tls", "cert", "create", "-server", cwd=folder)
+        assert "install -from-consul" not in self.client.ok(f"sudo {CHECKOUT}/scripts/install")
+        for server in self.servers:  # much faster than three more installations
+            for path in ("opt/pyconsul", "usr/bin/pyconsul"):
+                call("cp", "-aT", self.client.root / path, server.root / path)
         for machine in machines:
-            assert "install -from-consul" not in machine.ok(f"sudo {CHECKOUT}/scripts/install")
             machine.write("/srv/machine_load.py", Path(__file__).with_name("machine_load.py").read_text())
             machine.write("/etc/systemd/system/load.service", LOAD_UNIT)
         for machine in machines:
