@@ -33,6 +33,7 @@ def describe(event, arguments):
 
 def watch(steps_file):
     earlier_steps = steps_file.read_text().splitlines() if steps_file.exists() else []
+    descriptor = os.open(steps_file, os.O_WRONLY | os.O_APPEND | os.O_CREAT)  # some steps run as the agent's user
     counts = Counter()
 
     def hook(event, arguments):
@@ -40,7 +41,7 @@ def watch(steps_file):
             return
         counts[name] += 1
         if (step := f"{name} ({counts[name]})") not in earlier_steps:
-            steps_file.write_text("".join(f"{line}\n" for line in (*earlier_steps, step)))
+            os.write(descriptor, f"{step}\n".encode())
             signal.raise_signal(signal.SIGKILL)
 
     sys.addaudithook(hook)
