@@ -8,24 +8,32 @@ import os
 import shutil
 import sqlite3
 import sys
+from contextlib import nullcontext
 
 import msgpack
 import pytest
 
+from pyconsul_agent.cli import switched
+from pyconsul_agent.cli.commands import install_way_back
 from pyconsul_agent.cli.main import main
-from pyconsul_agent.errors import StorageError
+from pyconsul_agent.errors import DecodeError, StorageError
+from pyconsul_agent.fsm import snapshot
 from pyconsul_agent.fsm.machine import StateMachine
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
 from pyconsul_agent.runtime.raft import consul_marker, log_file
-from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles
+from pyconsul_agent.runtime.raft.file_access import FileAccess
+from pyconsul_agent.runtime.raft.snapshot_files import SnapshotFiles, verify_snapshot
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
+from pyconsul_agent.state import dropped_data
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import GoTime
-from pyconsul_agent.structs.raft import Configuration, LogEntry, Server, SnapshotMeta
+from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, Server, SnapshotMeta
+from pyconsul_agent.wire.msgpack import encode
+from pyconsul_agent.wire.snapshot import write_archive
 from tests.support.consul_logs import CANDIDATE, chunks_at_fixed_offsets, kv_command, write_bolt_log, write_wal
 from tests.support.memory_net import Recorder
-from tests.unit.cli.systemd_support import command
+from tests.unit.cli.systemd_support import command, fake_system
 
 TERM = 3
 BACKENDS = pytest.mark.parametrize("write_log", [write_bolt_log, write_wal], ids=["boltdb", "wal"])
@@ -46,7 +54,7 @@ async def on_this_thread(work):
     return work()
 
 
-def write_snapshot(raft, index):
+def write_snapshot(raft, index, more_records=()):
     machine = StateMachine(Store(), lambda: 0.0)
     for entry in puts(1, index):
         machine.apply(entry)
@@ -54,7 +62,7 @@ def write_snapshot(raft, index):
     meta = SnapshotMeta(index=index, term=TERM, configuration=configuration, configuration_index=1)
     files = SnapshotFiles(str(raft / "snapshots"), blocking=on_this_thread, wall_ns=lambda: 10**18, log=Recorder())
     files.prepare()
-    asyncio.run(files.create(meta, machine.snapshot()))
+    asyncio.run(files.create(meta, lambda: [*machine.snapshot()(), *more_records]))
 
 
 @pytest.fixture
@@ -399,3 +407,160 @@ def test_server_starts_if_it_cannot_write_the_marker(raft):
     log = Recorder()
     assert load(raft, log)[1] == 5
     assert [message.startswith("cannot write the file") for message in log.messages("warn")] == [True]
+
+
+@BACKENDS
+def test_data_that_would_stop_working_needs_force(raft, write_log):
+    entry = {"Kind": "service-defaults", "Name": "web", "EnvoyExtensions": [{"Name": "builtin/lua", "Required": True}]}
+    body = b"".join(
+        msgpack.packb(part, use_bin_type=False) for part in (entry["Kind"], {"Op": "upsert", "Entry": entry})
+    )
+    write_log(raft, [*puts(2, 11), replace(put(12), data=b"\x16" + msgpack.packb(body, use_bin_type=False))], TERM)
+    before = contents(raft.parent)
+    code, output = migrate(raft)
+    assert code == 2 and "service-defaults/web" in output and "-force" in output
+    assert contents(raft.parent) == before
+    code, output = migrate(raft, "-force")
+    assert code == 0 and "service-defaults/web" in output
+    assert consul_marker.has_marker(str(raft))
+
+
+@pytest.mark.parametrize(("mode", "new_mode"), [(0o755, 0o750), (0o2775, 0o2770), (0o711, 0o710), (0o777, 0o777)])
+def test_those_who_could_only_read_consuls_snapshots_are_shut_out(raft, mode, new_mode):
+    write_bolt_log(raft, puts(2, 12), TERM)
+    raft.chmod(mode)
+    assert migrate(raft)[0] == 0
+    assert raft.stat().st_mode & 0o7777 == new_mode
+    raft.chmod(mode)  # as an earlier release has left it
+    assert load(raft) == CONVERTED
+    assert raft.stat().st_mode & 0o7777 == new_mode
+
+
+def test_log_with_another_device_than_its_folder_is_converted(raft, monkeypatch):
+    """Every file on an overlay file system looks like that."""
+    write_bolt_log(raft, puts(2, 12), TERM)
+    monkeypatch.setattr(os.path, "ismount", os.path.isfile)
+    assert migrate(raft)[0] == 0
+
+
+@pytest.fixture
+def check_configuration(tmp_path):
+    """Run `migrate check` on an empty state and a configuration file with this text."""
+    state = b"".join(StateMachine(Store(), lambda: 0.0).snapshot()())
+    archive = write_archive(SnapshotMeta(index=1, term=1, size=len(state)), [state], 0)
+    (tmp_path / "state.snap").write_bytes(b"".join(archive))
+
+    def check(text):
+        (tmp_path / "a.hcl").write_text(f'bind_addr = "127.0.0.1"\n{text}')
+        return command("migrate", "check", f"-snapshot={tmp_path}/state.snap", f"{tmp_path}/a.hcl")[:2]
+
+    return check
+
+
+@pytest.mark.parametrize("key", ["retry_join", "retry_join_wan"])
+def test_join_that_cannot_work_would_stop_working(check_configuration, key):
+    code, out = check_configuration(f'server = true\n{key} = ["provider=linode tag_name=consul"]')
+    assert code == 2 and out.count(f"{key}: cloud auto-join will find no servers") == 1
+    assert check_configuration(f'server = true\n{key} = ["provider=aws tag_key=a tag_value=b"]')[0] == 0
+
+
+def test_scripts_may_be_enabled_in_a_file_that_was_not_named(check_configuration):
+    code, out = check_configuration('check { name = "a", args = ["/bin/true"], interval = "1s" }')
+    assert code == 0 and "Scripts are disabled" not in out
+
+
+def later_record(kind):
+    """Return a record or command of a type that Consul added after 1.16.4. Its fields are made up."""
+    return bytes([kind]) + msgpack.packb({"Policy": {"ModifyIndex": 35}}, use_bin_type=False)
+
+
+@pytest.mark.parametrize("kind", [45, 45 | 0x80])
+def test_feature_gates_stop_neither_a_conversion_nor_a_restore(raft, kind):
+    write_snapshot(raft, 6, [later_record(kind)])
+    write_bolt_log(raft, [replace(put(7), data=later_record(kind)), put(8)], TERM)
+    code, output = migrate(raft)
+    assert code == 0 and "Nothing found that would stop working." in output
+    machine = StateMachine(Store(), lambda: 0.0)
+    machine.apply(put(1))
+    header, *records = machine.snapshot()()
+    store = Store()
+    StateMachine(store, lambda: 0.0).restore([header, later_record(kind), *records])()
+    assert list(store.tables.kvs.rows) == [b"key1"]
+
+
+@pytest.mark.parametrize(
+    ("records", "data", "loss"),
+    [
+        ([later_record(44)], put(7).data, "records of the unknown type 44"),
+        ([], later_record(46 | 0x80), "commands of the unknown type 46"),
+        (
+            [b"\x03" + msgpack.packb({"ID": "0" * 8 + "-0000" * 4 + "0" * 8, "Mood": "fine"})],
+            put(7).data,
+            "Session.Mood",
+        ),
+    ],
+)
+def test_other_unknown_data_is_named_and_needs_force(raft, records, data, loss):
+    write_snapshot(raft, 6, records)
+    write_bolt_log(raft, [replace(put(7), data=data)], TERM)
+    code, output = migrate(raft)
+    assert code == 2 and loss in output
+    assert migrate(raft, "-force")[0] == 0
+
+
+def test_only_a_state_that_the_cluster_already_has_may_lose_unknown_records():
+    store = Store()
+    machine = StateMachine(store, lambda: 0.0)
+    machine.apply(put(1))
+    state = [*machine.snapshot()(), later_record(44)]
+    with pytest.raises(DecodeError, match="type: 44"):
+        machine.restore(state)
+    machine.restore(state, drops_unknown=True)()
+    assert dropped_data.findings(store) == ["not applied since index 1: records of the unknown type 44"]
+
+
+@pytest.fixture
+def go_back(raft, tmp_path, monkeypatch):
+    """Run `install -remove` on a stopped server whose last configuration has these IDs. Its own is `a`."""
+    fake_system(tmp_path, monkeypatch)
+    monkeypatch.setattr(install_way_back, "become_directory_owner", lambda _: nullcontext())
+    monkeypatch.setattr(FileAccess, "grant", lambda *_: None)
+    monkeypatch.setattr(install_way_back, "_require_storable", lambda *_: None)
+    monkeypatch.setattr(install_way_back, "_wait_for_consul", lambda *_: 0)
+    (raft.parent / "node-id").write_text("a")
+    (tmp_path / "consul.before-pyconsul").write_text("Consul")
+
+    def run(ids, *flags, step="switched"):
+        configuration = Configuration(servers=tuple(Server(id=name, address=f"{name}:8300") for name in ids))
+        change = LogEntry(index=13, term=TERM, type=EntryType.CONFIGURATION, data=encode(configuration))
+        write_bolt_log(raft, [*puts(2, 12), change], TERM)
+        assert migrate(raft)[0] == 0
+        places = {"unit": "consul.service", "program": str(tmp_path / "consul"), "data_dir": str(raft.parent)}
+        switched.save(switched.Machine(**places, settings=(), step=step, servers=("b 10.0.0.2:8301",)))
+        return command("install", "-remove", *flags)[0]
+
+    return run
+
+
+def test_single_server_goes_back_with_a_snapshot_of_all_entries(raft, go_back):
+    assert go_back("a") == 0
+    (name,) = os.listdir(raft / "snapshots")
+    meta = verify_snapshot(str(raft / "snapshots"), name)
+    assert (os.listdir(raft), meta.term, meta.index, meta.configuration_index) == (["snapshots"], 1, 13, 13)
+    store, _ = snapshot.read([(raft / "snapshots" / name / "state.bin").read_bytes()])
+    assert len(store.tables.kvs) == 12
+    assert load(raft.with_name("raft.pyconsul-1"))[2][-1].index == 13
+
+
+def test_server_that_has_left_goes_back_empty_and_knows_the_others(raft, go_back):
+    assert go_back("bc", step="leaving") == 0
+    assert os.listdir(raft) == []
+    assert (raft.parent / "serf/local.snapshot").read_text() == "alive: b 10.0.0.2:8301\n"
+
+
+@pytest.mark.parametrize(("ids", "step"), [("abc", "leaving"), ("abc", "switched"), ("bc", "switched")])
+def test_server_keeps_its_log_unless_this_command_has_made_it_leave(raft, go_back, ids, step):
+    assert go_back(ids, step=step) == 1
+    assert load(raft)[2][-1].index == 13 and switched.read().step == "switched"
+    assert command("install", "-remove", "-force")[0] == 0
+    assert os.listdir(raft) == []
