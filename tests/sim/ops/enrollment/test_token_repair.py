@@ -142,6 +142,20 @@ def test_dns_token_may_use_another_policy_but_not_none():
     simulate(scenario)
 
 
+@pytest.mark.parametrize("is_added", [False, True])
+def test_mistake_in_the_operators_own_dns_policy_reveals_nothing(is_added):
+    async def scenario(site):
+        node = await found(site)
+        rules = NODES + rule("service", "web", "read") + HIDDEN
+        own = await policy(site, "own", rules)
+        await edit_token(site, "DNS", Policies=[own, {"Name": "enrollment-dns"}] if is_added else [own])
+        for text, names in ((rule("node_prefix", "", "deny") + HIDDEN, []), (rules, ["web"])):
+            await site.ok(f"PUT /v1/acl/policy/{own['ID']}", {"Name": "own", "Rules": text})
+            assert await answered(site, node) == names
+
+    simulate(scenario)
+
+
 def test_damage_from_before_an_upgrade_is_repaired_although_the_policys_name_is_taken():
     async def scenario(site):
         node = await found(site)

@@ -55,8 +55,14 @@ class TokenRepair:
         return policy
 
     def repaired_token(self, stored: ACLToken, desired: ACLToken) -> ACLToken | None:
-        """Return the repaired token, or None if it has its rights. For DNS, any policy that answers will do."""
-        if self._works(stored, desired) if _is_for_dns(desired) else _links(stored) == _links(desired):
+        """Return the repaired token, or None if it has its rights.
+
+        The DNS token is left alone while it has any policy or role. A mistake in the operator's own must not reveal
+        the services that it hides.
+        """
+        if _is_for_dns(desired) and policy_texts(self._store, stored, self._datacenter):
+            return None
+        if _links(stored) == _links(desired):
             return None
         linked_ids = {link.id for link in stored.policies or ()}
         policies = (*(link for link in desired.policies or () if link.id not in linked_ids), *(stored.policies or ()))
@@ -93,7 +99,7 @@ def _is_for_dns(token: ACLToken) -> bool:
 
 
 def _links(token: ACLToken) -> tuple[object, ...]:
-    ids = {link.id for link in (*(token.policies or ()), *(token.roles or ()))}
+    ids = {link.id for link in token.policies or ()} | {link.id for link in token.roles or ()}
     return ids, set(token.node_identities or ()), token.rules
 
 
