@@ -42,7 +42,7 @@ def _own_pools(frames: list[FrameType], entry_offset: int) -> Iterator[Executor]
         if frame.f_code.co_name == "shutdown" and frame.f_globals.get("__name__") in (THREAD_MODULE, PROCESS_MODULE):
             names = ["self"]
         for name in names:
-            value = frame.f_locals.get(name, frame.f_globals.get(name))
+            value: Any = frame.f_locals.get(name, frame.f_globals.get(name))
             if issubclass(type(value), Executor):
                 yield value
 

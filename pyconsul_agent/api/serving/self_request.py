@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from http import HTTPStatus
 
 from pyconsul_agent.primitives.hostport import endpoint
@@ -92,7 +93,7 @@ class PendingRequests:
     """Requests that wait side by side, each in a thread. One may be stuck, and an earlier one may still respond."""
 
     def __init__(self, request: SelfRequest, host: str, timeout_s: float) -> None:
-        self._send = lambda: request.send(host, timeout_s, self._track)
+        self._send = partial(request.send, host, timeout_s, self._track)
         self._outcomes = queue.SimpleQueue[Outcome]()
         self._connections: list[socket.socket] = []
         self._is_closed = False

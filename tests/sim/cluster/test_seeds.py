@@ -8,7 +8,8 @@ from collections import Counter
 import pytest
 
 from pyconsul_agent.sim import __main__ as simulate
-from tests.support import journal_run, operator_run
+from tests.sim import operator_run
+from tests.support import journal_run
 from tests.support.tiers import fresh_seeds, seed_params
 from tests.support.watching import paths
 from tests.support.watching.run import outcome

@@ -7,7 +7,11 @@ import stat
 from types import SimpleNamespace
 
 from pyconsul_agent.cli import agent_process, releases, switched, systemd, unit_order
-from pyconsul_agent.cli.commands import install, install_outcome
+from pyconsul_agent.cli.commands import (
+    install,
+    install_command,  # noqa: F401 - its help text must get the real paths, before a test replaces them
+    install_outcome,
+)
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust

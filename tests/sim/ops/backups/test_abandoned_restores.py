@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.runtime.raft.driver import RaftNode
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.cluster_support import run_example
-from tests.support.operator_run import Share
+from tests.sim.operator_run import Share
 
 pytestmark = pytest.mark.gate
 
