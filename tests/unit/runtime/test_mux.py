@@ -192,3 +192,16 @@ def test_data_received_before_session_start_is_kept():
         return received
 
     assert run(whole()) == b"early"
+
+
+def test_peer_can_send_the_rest_of_a_request_that_was_refused_unread():
+    async def scenario(client, opened, pipes):
+        sender = client.open(b"x" * 3_000_000)
+        receiver = await opened.get()
+        await asyncio.sleep(1)
+        receiver.write(b"refused")
+        receiver.finish()
+        await asyncio.sleep(1)
+        return client.session.unsent(sender.number), await sender.read()
+
+    assert conversation(scenario) == (0, b"refused")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from conformance.vectors.check_rpc_connections import World, read_all
-from pyconsul_agent.errors import ConnectionLost, ConsulError, NotLeader, RaftError, RPCError
+from pyconsul_agent.errors import ConnectionLost, ConsulError, NoLeader, NotLeader, RaftError, RPCError
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort, call
@@ -452,3 +452,14 @@ def test_save_warns_once_if_the_state_has_dropped_data():
         assert [(level, "lacks unknown data" in message) for level, message, _ in log.lines] == [("warn", True)]
 
     run(main())
+
+
+def test_restarted_server_names_the_rescue_although_it_cannot_resolve_the_token():
+    async def without_leader(secret):
+        raise NoLeader
+
+    raft = Raft(leader="", is_leader=False)
+    raft.has_caught_up = False
+    answer = make_snapshots(raft, admit=without_leader).answer(make_request(allow_stale=True), empty_archive())
+    with pytest.raises(RPCError, match="`cluster recover`"):
+        run(answer)
