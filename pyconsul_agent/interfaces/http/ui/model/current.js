@@ -1,28 +1,35 @@
 /** Reads an object just before it is replaced or deleted, from the servers that will apply the write. */
 
 import { ask, Refusal } from "../core/api.js";
+import { settings } from "../core/settings.js";
 import { isEqual } from "./content.js";
 
+/** The objects that are written in the primary datacenter. A replica may lag behind, and has indexes of its own. */
+const REPLICATED = /^\/v1\/(config|connect\/intentions|acl\/(policy|role|token))\//;
+
 /**
- * Resolves to the leader's version of an object, or to null if there is none.
+ * Resolves to the version of an object that a write would replace, or to null if there is none.
  * @param {string} path
- * @param {import("../core/api.js").Trouble[]} [absences] the errors that mean that there is none
+ * @param {{ isLocal?: boolean, absences?: import("../core/api.js").Trouble[] }} [options] local: a token of this
+ *   datacenter only; `absences` are the errors that mean that there is none
+ * @returns {Promise<any>}
  */
-export async function readCurrent(path, absences = ["missing"]) {
+export async function readCurrent(path, { isLocal = false, absences = ["missing"] } = {}) {
+  const address = new URL(path, location.origin);
+  const primary = REPLICATED.test(path) && !isLocal && (await primaryDatacenter());
+  if (primary) address.searchParams.set("dc", primary);
   try {
-    return (await ask(path, { isForWrite: true })).data;
+    return (await ask(address.pathname + address.search, { isForWrite: true })).data;
   } catch (error) {
     if (error instanceof Refusal && absences.includes(error.trouble)) return null;
     throw error;
   }
 }
 
-/** Reads an object that is written in the primary datacenter, because a replica may lag behind. @param {string} path */
-export async function readAtPrimary(path) {
-  const replication = await readCurrent("/v1/acl/replication", ["off"]);
-  const address = new URL(path, location.origin);
-  if (replication?.SourceDatacenter) address.searchParams.set("dc", replication.SourceDatacenter);
-  return readCurrent(address.pathname + address.search);
+/** The servers tell it only if they have ACLs. It is empty for the datacenter that is shown. */
+async function primaryDatacenter() {
+  const replication = await readCurrent("/v1/acl/replication", { absences: ["off"] });
+  return replication ? replication.SourceDatacenter : settings.primaryDatacenter;
 }
 
 /** Refuses to delete something other than what the person confirmed. @param {unknown} seen @param {unknown} current */

@@ -6,7 +6,7 @@ import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { serviceNames } from "../model/catalog.js";
 import { contentOf } from "../model/content.js";
-import { readAtPrimary, requireUnchanged } from "../model/current.js";
+import { readCurrent, requireUnchanged } from "../model/current.js";
 import { keptDraft, pageDraft } from "../model/draft.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
 import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
@@ -109,7 +109,7 @@ function knownEntry(page, kind, name) {
     `config/${kind}/${name}`,
     {
       noun: "entry",
-      read: () => readAtPrimary(path),
+      read: () => readCurrent(path),
       send(entry, current) {
         if (entry.Kind === current.Kind && entry.Name === current.Name) return storeEntry(entry, current);
         throw new Refusal("refused", "An entry cannot be renamed, or get another kind. Create a new entry instead.");
@@ -155,10 +155,10 @@ async function forget(kind, name, seen) {
     text: h("p", null, `The settings in this ${kind} entry no longer apply.`),
     action: "Delete the entry",
   });
-  // It compares contents, because check-and-set would always fail with the index of a secondary datacenter's replica.
+  // It compares contents, because the page may show a secondary datacenter's replica, which has another index.
   const removeUnchanged = async () => {
     const path = url`/v1/config/${kind}/${name}`;
-    const current = await readAtPrimary(path);
+    const current = await readCurrent(path);
     requireUnchanged(seen, current && contentOf(current));
     await remove(path);
   };

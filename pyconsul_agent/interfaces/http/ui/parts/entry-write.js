@@ -3,7 +3,7 @@
 import { put, Refusal, url } from "../core/api.js";
 import { h } from "../core/view.js";
 import { contentOf, isEqual } from "../model/content.js";
-import { readAtPrimary } from "../model/current.js";
+import { readCurrent } from "../model/current.js";
 import { fitsIDs, hasIDs, storeByID, withoutIDs } from "../model/intentions.js";
 import { confirmed } from "./dialog.js";
 
@@ -17,7 +17,7 @@ export async function storeEntry(entry, current) {
   if (entry.Kind !== "service-intentions" || !(hasIDs(entry) || hasIDs(current))) return write(entry);
   if (fitsIDs(entry, current)) {
     // Writes by ID have no check-and-set.
-    const latest = await readAtPrimary(url`/v1/config/service-intentions/${entry.Name}`);
+    const latest = await readCurrent(url`/v1/config/service-intentions/${entry.Name}`);
     if (!isEqual(current && contentOf(current), latest && contentOf(latest))) return false;
     await storeByID(entry, current?.Sources ?? []);
     return true;

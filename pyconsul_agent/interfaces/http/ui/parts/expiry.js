@@ -24,7 +24,7 @@ export function watchExpiry(page, key) {
 
 /** Reads a key's `ExpireAfter` before a write; empty if it is permanent. @param {string} key @returns {Promise<string>} */
 export async function readExpiry(key) {
-  const rows = await readCurrent(expiryUrl(key), ["missing", "absent"]);
+  const rows = await readCurrent(expiryUrl(key), { absences: ["missing", "absent"] });
   return rows?.[0]?.ExpireAfter ?? "";
 }
 
