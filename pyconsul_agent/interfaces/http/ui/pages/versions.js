@@ -6,12 +6,12 @@ import { refresh } from "../core/live.js";
 import { h } from "../core/view.js";
 import { CHANGES, changesPath, watchChanges } from "../model/journal.js";
 import { may } from "../model/rights.js";
-import { decode, readable } from "../model/value.js";
-import { bytes, number } from "../model/words.js";
+import { decode } from "../model/value.js";
+import { number } from "../model/words.js";
 import { actionWord, actorView, momentLink } from "../parts/change.js";
 import { reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
-import { diffView } from "../parts/diff.js";
+import { valueDiff } from "../parts/diff.js";
 import { readExpiry } from "../parts/expiry.js";
 import { notice } from "../parts/notice.js";
 
@@ -135,21 +135,13 @@ function versionLine(version, entry) {
 
 /** By check-and-set against the value that the diff shows. @param {Change} version @param {Entry | undefined} entry */
 async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
-  const [present, earlier] = [decode(entry?.Value ?? null), decode(Value)];
-  const [before, after] = [readable(present), readable(earlier)];
   const expires = entry && cluster.isLed && (await readExpiry(Key));
   const isSure = await confirmed({
     title: may("key", Key)
       ? `Roll ${Key} back to index ${number(Index)}?`
       : `From ${Key} back to index ${number(Index)}`,
     text: [
-      before === null || after === null
-        ? h(
-            "p",
-            null,
-            `A binary value cannot be compared: ${bytes(present.bytes.length)} become ${bytes(earlier.bytes.length)}.`,
-          )
-        : diffView(before, after),
+      valueDiff(entry?.Value ?? null, Value),
       entry?.Session && h("p", { class: "problem" }, "A session holds a lock on this key. Its holder is not notified."),
       expires && h("p", null, "The key will become permanent."),
       entry && entry.Flags !== Flags && h("p", null, `Its flags change from ${entry.Flags} to ${Flags}.`),
@@ -158,7 +150,7 @@ async function rollBack({ Key = "", Value = null, Flags = 0, Index }, entry) {
     isReview: true,
   });
   if (!isSure) return;
-  const isStored = await put(`${keyUrl(Key)}?cas=${entry?.ModifyIndex ?? 0}&flags=${Flags}`, earlier.bytes);
+  const isStored = await put(`${keyUrl(Key)}?cas=${entry?.ModifyIndex ?? 0}&flags=${Flags}`, decode(Value).bytes);
   notice(isStored ? `${Key} was rolled back` : "It was just changed by another client, so it was not rolled back.", {
     isBad: !isStored,
   });
