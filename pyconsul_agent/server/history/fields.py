@@ -6,8 +6,10 @@ from typing import Any
 
 from pyconsul_agent.primitives.record import fields
 from pyconsul_agent.structs.base import is_identical
+from pyconsul_agent.structs.catalog import NodeService
 from pyconsul_agent.structs.config_kinds import INLINE_CERTIFICATE, entry_kind, entry_name
 from pyconsul_agent.structs.config_requests import ConfigEntryResponse
+from pyconsul_agent.structs.notifications import ROLE_META
 from pyconsul_agent.wire import msgpack
 from pyconsul_agent.wire.go import gojson
 from pyconsul_agent.wire.go.gojson import Ordered
@@ -34,6 +36,12 @@ def diff_registration(old: Any, new: Any) -> bytes:
     """Return the diff of a node, a service instance or a check."""
     changes = _changed_fields(old, new, _OMITTED_FIELDS | {"Status", "Output"})
     return _json_array([_field_diff_json(*field) for field in changes])
+
+
+def removed_role(service: NodeService) -> bytes:
+    """Return the role that a removed instance competed for, so that a role's last holder can be found."""
+    role = (service.meta or {}).get(ROLE_META)
+    return _json_array([_field_diff_json("Role", role, None)] if role else [])
 
 
 def diff_acl(old: Any, new: Any) -> bytes:

@@ -182,7 +182,9 @@ class CommitRowBuilder:
         if old is not None and (new is None or old_names[_SERVICE_NAME_POSITION] != now[_SERVICE_NAME_POSITION]):
             # An instance or check that moves to another service is recorded as a deletion and a creation. That way, a
             # reader who may see only one of the two services learns nothing about the other.
-            self._add_catalog_row(row_type, old_names, "delete", previous=old.status if row_type == CHECK else "")
+            last_status = old.status if row_type == CHECK else ""
+            role = fields.removed_role(old.service) if row_type == SERVICE else b""
+            self._add_catalog_row(row_type, old_names, "delete", previous=last_status, changed_fields=role)
             old = None
         if new is None or (row_type == CHECK and old is not None and _ALL_BUT_OUTPUT(old) == _ALL_BUT_OUTPUT(new)):
             return

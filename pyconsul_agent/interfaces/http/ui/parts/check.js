@@ -2,7 +2,7 @@
 
 import { h } from "../core/view.js";
 import { healthOf, instanceHealth, tally } from "../model/health.js";
-import { firstLine, shortID, withoutPasswords } from "../model/words.js";
+import { oneLine, shortID, withoutPasswords } from "../model/words.js";
 import { healthColumns } from "./health-columns.js";
 import { targetOf, unknownMark, unknownWord } from "./runs.js";
 import { sinceView } from "./since.js";
@@ -36,7 +36,7 @@ export function checkLine(check, instance, { isNamed = false } = {}) {
     h("b", null, instance && !isNamed ? `${shortID(instance.id)} on ${instance.node}` : check.Name || check.CheckID),
     "  ",
     whose,
-    firstLine(withoutPasswords(check.Output || check.Notes)).replace(ASKED, "") || (instance && !isNamed && check.Name),
+    oneLine(withoutPasswords(check.Output || check.Notes).replace(ASKED, "")) || (instance && !isNamed && check.Name),
   );
 }
 

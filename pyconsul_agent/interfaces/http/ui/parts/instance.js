@@ -4,14 +4,14 @@ import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byUrgency } from "../model/catalog.js";
 import { instanceHealth, tally } from "../model/health.js";
-import { deregister, hasAgent, ownerOf } from "../model/manage.js";
+import { deregister, hasAgent, lastInstancesOf, ownerOf } from "../model/manage.js";
 import { may } from "../model/rights.js";
 import { shortID } from "../model/words.js";
 import { checkView, instanceWord } from "./check.js";
 import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
-import { maintenanceButton } from "./maintenance.js";
+import { maintenanceButton, strandedView } from "./maintenance.js";
 import { attempt, notice } from "./notice.js";
 import { unknownMark, unknownWord } from "./runs.js";
 import { tagLinks } from "./tags.js";
@@ -115,6 +115,7 @@ async function forget(instance, owner) {
         null,
         `${Node.Node} will no longer offer ${Service.Service}: clients stop finding it. The process itself keeps running.`,
       ),
+      strandedView(await lastInstancesOf({ node: Node.Node, service: Service.ID })),
       hasAgent(owner) && h("p", null, `If the agent on ${Node.Node} is not running, only the catalog is changed.`),
     ],
     action: "Deregister",

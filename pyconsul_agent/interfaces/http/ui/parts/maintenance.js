@@ -38,15 +38,20 @@ function endWords(name, checks) {
   return critical.length ? `${name} is back on standby` : `${name} is back in service`;
 }
 
-/**
- * @param {string} name
- * @param {string[] | undefined} stranded the services that lose their last healthy instance, if that is known
- * @returns {Promise<string | undefined>} undefined if the dialog was canceled
- */
-function askReason(name, stranded) {
+/** @param {string[] | undefined} stranded the services that lose their last healthy instance, if that is known */
+export function strandedView(stranded) {
   const warning = stranded
     ? stranded.length > 0 && `No healthy instance of ${listed(stranded)} will be left.`
     : "It is not known whether other healthy instances are left.";
+  return warning && h("p", { class: "last-seen", role: "alert" }, warning);
+}
+
+/**
+ * @param {string} name
+ * @param {string[] | undefined} stranded see `strandedView`
+ * @returns {Promise<string | undefined>} undefined if the dialog was canceled
+ */
+function askReason(name, stranded) {
   return openDialog((/** @type {(result?: string) => void} */ close) =>
     h(
       "form",
@@ -58,7 +63,7 @@ function askReason(name, stranded) {
       },
       h("h2", { id: "dialog-title" }, `Take ${name} out for maintenance?`),
       h("p", { class: "soft" }, "Until it is brought back, DNS and health queries leave it out."),
-      warning && h("p", { class: "last-seen", role: "alert" }, warning),
+      strandedView(stranded),
       h(
         "label",
         { class: "field" },
