@@ -116,7 +116,7 @@ guarded(
   "no permission, a wrong token, a right one, out again",
   async (page) => {
     await open(page, "acls/tokens");
-    await page.getByText("Your token may not see this").waitFor();
+    await page.getByText("You need a token to see this").waitFor();
     await page.getByRole("button", { name: "Log in with a token" }).click();
     await page.getByLabel("Secret of your token").fill("wrong");
     await page.locator("dialog").getByRole("button", { name: "Log in" }).click();
@@ -125,7 +125,7 @@ guarded(
     await page.locator("dialog").getByRole("button", { name: "Log in" }).click();
     await page.locator(".rows .row").first().waitFor();
     await page.getByRole("button", { name: "Log out" }).click();
-    await page.getByText("Your token may not see this").waitFor();
+    await page.getByText("You need a token to see this").waitFor();
   },
   "",
 );

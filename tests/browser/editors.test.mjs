@@ -184,7 +184,7 @@ guarded("a key's draft ends with the login", async (page) => {
   await page.getByLabel("Value of private").fill("another secret");
   await button(page, "Log out").click();
   await button(page, "Discard them").click();
-  await page.getByText("Your token may not see this").waitFor();
+  await page.getByText("You need a token to see this").waitFor();
   assert.equal(await page.locator("textarea").count(), 0);
 });
 

@@ -44,7 +44,7 @@ browse("the address of `pyconsul ui` logs in once, and the machines' page adds a
   await page.getByText("This login link was already used or has expired").waitFor();
   await page.getByRole("heading", { name: "The health of services is hidden" }).waitFor();
   await page.goto(`${enrolled}/ui/dc1/machines`);
-  await page.getByRole("heading", { name: "Your token may not see this" }).waitFor();
+  await page.getByRole("heading", { name: "You need a token to see this" }).waitFor();
   assert.equal(await page.getByRole("button", { name: /^Add a/ }).count(), 0);
 });
 

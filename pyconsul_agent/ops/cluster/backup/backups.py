@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from pyconsul_agent.aio.tasks import run_until_first_done
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.errors import ConsulError, DecodeError, NoLeader, StorageError, format_os_error
@@ -55,8 +57,8 @@ class Backups:
         self._saved_at: float | None = None
         self._saved_generation = 0
         """The generation of the newest backup."""
-        self._newest_path: str | None = None
-        """The newest backup, until it is found to be missing."""
+        self._newest: tuple[str, float] | None = None
+        """The path and time of the newest verified backup that still exists."""
         self._is_replacement = False
         """Whether the newest backup was saved early, because the one before it had disappeared."""
         self._needs_replacement = False
@@ -83,7 +85,7 @@ class Backups:
         is_watched = self._interval_s > 0 and self._now() - self._started_at > STARTUP_GRACE_S
         is_overdue = is_watched and (age_s is None or age_s > 2 * self._interval_s + RETRY_S_MAX)
         return BackupStatus(
-            age_s=None if self._newest_path is None else age_s,
+            age_s=None if self._newest is None else self._now() - self._newest[1],
             is_overdue=is_overdue,
             failure=self._failure or self._series.key_failure or "",
             copy_problem=(self._copier and self._copier.problem) or "",
@@ -163,9 +165,11 @@ class Backups:
 
         A replacement is not replaced, so that a job that moves each backup off the machine does not cause a loop.
         """
-        if (path := self._newest_path) is None or await self._writer.exists(path):
+        if self._newest is None or await self._writer.exists(path := self._newest[0]):
             return
-        self._newest_path = None
+        self._newest = None
+        with suppress(OSError):  # the next attempt to save reports what is wrong with the directory
+            self._newest = await self._find_newest()
         if self._is_replacement:
             self._log.warn("the newest backup has disappeared again; the next one is saved on schedule", path=path)
         else:
@@ -186,18 +190,24 @@ class Backups:
 
     async def _resume_schedule(self) -> None:
         """Resume the schedule from the newest backup if it is intact, so that restarts add no backups."""
-        now = self._wall_s()
         generation = self._series.known_generation()
-        times = await self._writer.worker(lambda: self._folder.times(now))
-        if times and times[-1] <= now:
-            path = self._folder.path_at(times[-1])
-            if await self._is_intact(path):
-                self._saved_at = self._now() - (now - times[-1])
-                self._newest_path = path
-                self._request_copy()
-            else:
-                self._log.warn("the newest backup cannot be verified", path=path)
+        if newest := await self._find_newest():
+            self._newest = newest
+            self._saved_at = newest[1]
+            self._request_copy()
         self._saved_generation = generation
+
+    async def _find_newest(self) -> tuple[str, float] | None:
+        """Return the path and time of the directory's newest backup, if that is intact. Raises OSError."""
+        now = self._wall_s()
+        times = await self._writer.worker(lambda: self._folder.times(now))
+        if not times or times[-1] > now:
+            return None
+        path = self._folder.path_at(times[-1])
+        if await self._is_intact(path):
+            return path, self._now() - (now - times[-1])
+        self._log.warn("the newest backup cannot be verified", path=path)
+        return None
 
     async def _is_intact(self, path: str) -> bool:
         env = self._core.env
@@ -235,7 +245,7 @@ class Backups:
         # must still count as outdated.
         generation = self._series.applied_generation()
         index = self._core.raft.applied_index
-        self._newest_path = await self._writer.save(self._series.public_keys())
+        self._newest = await self._writer.save(self._series.public_keys()), started_at
         self._saved_index = index
         self._is_replacement, self._needs_replacement = self._needs_replacement, False
         self._saved_at = started_at

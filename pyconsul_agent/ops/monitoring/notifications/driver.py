@@ -107,7 +107,7 @@ class Notifications:
     async def _send_test(self) -> NotificationTest:
         deliveries = self._dispatcher.test_messages()
         if self._heartbeat.url:
-            deliveries.append((self._heartbeat_label(), self._send_heartbeat(self._heartbeat.url)))
+            deliveries.append((self._heartbeat_label(), self._heartbeat.send()))
         results = await asyncio.gather(*(_test_result(label, delivery) for label, delivery in deliveries))
         return NotificationTest(results=tuple(results), warning=self._warning or "")
 

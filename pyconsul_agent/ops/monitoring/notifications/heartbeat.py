@@ -31,7 +31,7 @@ class Heartbeat:
         monitor: ProblemMonitor,
         clock: Clock,
         log: Log,
-        call: Callable[[str], Awaitable[object]],
+        call: Callable[[str], Awaitable[str]],
         is_blocked: Callable[[], bool],
     ) -> None:
         self._monitor = monitor
@@ -104,14 +104,22 @@ class Heartbeat:
             self.last_delivery.record(PAUSED)
             return False
         try:
-            await self._call(self.url)
+            await self.send()
         except DeliveryError as error:
             reason = str(error)
             if reason != self.error:
                 self._log.warn("failed to send a heartbeat", error=reason)
             self.error = reason
-            self.last_delivery.record(FAILED)
             return False
         self.error = None
-        self.last_delivery.record(DELIVERED)
         return True
+
+    async def send(self) -> str:
+        """Call the URL now, record the outcome, and return the response. Raises DeliveryError."""
+        try:
+            response = await self._call(self.url)
+        except DeliveryError:
+            self.last_delivery.record(FAILED)
+            raise
+        self.last_delivery.record(DELIVERED)
+        return response

@@ -255,6 +255,19 @@ def test_deleted_backup_is_replaced_once_per_interval():
     simulate(scenario)
 
 
+def test_age_is_that_of_the_newest_backup_that_is_left():
+    async def scenario(site):
+        node = await site.found(backup={"interval": "5m"})
+        await asyncio.sleep(320)
+        for _ in ("the second backup", "its replacement"):
+            site.files(node).remove(f"{FOLDER}/{max(list_backups(site, node))}")
+            await asyncio.sleep(30)
+        gauges = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
+        assert [350 < gauge["Value"] < 390 for gauge in gauges if "backup.age" in gauge["Name"]] == [True]
+
+    simulate(scenario)
+
+
 def test_backup_that_is_gone_has_no_age():
     async def scenario(site):
         node = await site.found()

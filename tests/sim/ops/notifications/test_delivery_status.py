@@ -25,6 +25,10 @@ def test_follower_reports_the_outcomes_of_the_leaders_last_requests():
         assert await outcomes() == ("", "delivered")
         await office.ok(follower, SEND_TEST)
         assert await outcomes() == ("delivered", "delivered")
+        usual_response = office.response
+        for office.response, outcome in (("500 Internal Server Error", "failed"), (usual_response, "delivered")):
+            await office.ok(follower, SEND_TEST)
+            assert await outcomes() == (outcome, outcome)
         office.response = "500 Internal Server Error"
         await office.set(office.n4, "db", "fail")
         await asyncio.sleep(40 + HEARTBEAT_INTERVAL_S)

@@ -122,7 +122,9 @@ export function accessPage(page) {
             ),
             shown.length
               ? rows.show(shown)
-              : empty(`No ${one} matches`, search ? `Nothing matches “${search}”.` : "None yet."),
+              : search
+                ? empty(`No ${one} matches`, `Nothing matches “${search}”.`)
+                : empty(`No ${title.toLowerCase()} yet`, about),
           ];
         }),
   ];
