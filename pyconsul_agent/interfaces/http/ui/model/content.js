@@ -34,7 +34,33 @@ export function merged(base, mine, theirs) {
     const names = Object.keys({ ...theirs, ...mine });
     return Object.fromEntries(names.map((name) => [name, merged(base?.[name], mine[name], theirs?.[name])]));
   }
-  return [base, mine, theirs].every(areNamed) ? mergedByName(base, mine, theirs) : mine;
+  if ([base, mine, theirs].every(areNamed)) return mergedByName(base, mine, theirs);
+  return [base, mine, theirs].every(Array.isArray) && !isEqual(mine, theirs) ? mergedByPlace(base, mine, theirs) : mine;
+}
+
+/**
+ * Merges lists whose items have no names, such as routes. If it is unclear which items correspond, `mine` wins.
+ * @param {any[]} base @param {any[]} mine @param {any[]} theirs
+ */
+function mergedByPlace(base, mine, theirs) {
+  const isInPlace = (/** @type {any[]} */ list) =>
+    list.length === base.length &&
+    list.every((item, at) => isEqual(item, base[at]) || !base.some((other) => isEqual(item, other)));
+  if (isInPlace(mine) && isInPlace(theirs)) return base.map((item, at) => merged(item, mine[at], theirs[at]));
+  const [one, other] = [theirs, mine].map((list) => changedPart(base, list));
+  const [first, second] = one.end <= other.start ? [one, other] : [other, one];
+  if (first.end > second.start) return mine;
+  const between = base.slice(first.end, second.start);
+  return [...base.slice(0, first.start), ...first.items, ...between, ...second.items, ...base.slice(second.end)];
+}
+
+/** The range of `base` that `list` replaces, and the items that it has there. @param {any[]} base @param {any[]} list */
+function changedPart(base, list) {
+  const most = Math.min(base.length, list.length);
+  let [start, tail] = [0, 0];
+  while (start < most && isEqual(base[start], list[start])) start += 1;
+  while (start + tail < most && isEqual(base.at(-1 - tail), list.at(-1 - tail))) tail += 1;
+  return { start, end: base.length - tail, items: list.slice(start, list.length - tail) };
 }
 
 /** Identifies an item of a list, such as a policy, an identity or an intention's source. @param {any} item */

@@ -89,6 +89,15 @@ export class Draft {
     const isKnownGone = stored === undefined && this.#stored === null;
     if (stored !== this.#followed && !isKnownGone) this.#stored = stored;
     this.#followed = stored;
+    if (this.hasConflict) this.#endIfStored();
+  }
+
+  /** Ends an edit that is stored already, as after a lost response. Returns whether it did. */
+  #endIfStored() {
+    if (!isEqual(this.value, this.theirs)) return false;
+    this.#edit = null;
+    this.problem = "";
+    return true;
   }
 
   /** The object that the page describes. During an edit, there is one even if it is gone or unreadable. */
@@ -191,7 +200,7 @@ export class Draft {
   async #update() {
     const { base, value } = this;
     this.#stored = await this.#read(value);
-    if (!isEqual(base, this.theirs)) return false;
+    if (!isEqual(base, this.theirs)) return this.#endIfStored();
     if ((await this.editor.send(value, this.#stored)) === false)
       throw new Refusal("refused", "It was just changed by another client, so it was not saved.");
     this.restored = null;

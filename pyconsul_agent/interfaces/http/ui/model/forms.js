@@ -128,7 +128,7 @@ export const CONFIG_FIELDS = {
   ],
   "jwt-provider": [
     { path: "Issuer", label: "Issuer", required: true },
-    { path: "Audiences", label: "Audiences", kind: "words" },
+    { path: "Audiences", label: "Audiences", kind: "texts" },
     { path: "JSONWebKeySet.Remote.URI", label: "JWKS URL" },
     { path: "JSONWebKeySet.Remote.JWKSCluster.TLSCertificates.TrustedCA.Filename", label: "CA file of that server" },
   ],
@@ -194,7 +194,7 @@ export const CONFIG_FIELDS = {
 export const QUERY_FIELDS = [
   { path: "Name", label: "Name", hint: "DNS serves it as <name>.query.consul." },
   { path: "Service.Service", label: "Service", kind: "service", required: true },
-  { path: "Service.Tags", label: "Tags", kind: "words", placeholder: "primary, !old" },
+  { path: "Service.Tags", label: "Tags", kind: "texts", placeholder: "primary, !old" },
   { path: "Service.OnlyPassing", label: "Only passing instances", kind: "tick" },
   { path: "Service.Near", label: "Near", placeholder: "_agent for the queried agent, or a node" },
   { path: "Service.Failover.NearestN", label: "Failover to the nearest datacenters (number)", kind: "number" },
@@ -208,14 +208,20 @@ export const QUERY_FIELDS = [
   },
 ];
 
-/** @type {Field[]} */
-const METHOD_HEAD = [
+/** The fields that only a new auth method can choose. @type {Field[]} */
+export const NEW_METHOD_FIELDS = [
+  { path: "Name", label: "Name", required: true },
   {
     path: "Type",
     label: "Type",
     kind: "choice",
     options: { jwt: "jwt: a signed token from an identity provider", kubernetes: "kubernetes: a service account" },
+    clears: "Config",
   },
+];
+
+/** @type {Field[]} */
+const METHOD_HEAD = [
   { path: "Description", label: "Description" },
   { path: "MaxTokenTTL", label: "Tokens expire after", placeholder: "Never; or a duration, such as 8h" },
   {
@@ -235,7 +241,7 @@ export const AUTH_METHOD_FIELDS = {
     { path: "Config.JWKSURL", label: "JWKS URL", hint: "Or set the next field, or JWTValidationPubKeys in the JSON." },
     { path: "Config.OIDCDiscoveryURL", label: "OIDC discovery URL" },
     { path: "Config.BoundIssuer", label: "Bound issuer" },
-    { path: "Config.BoundAudiences", label: "Bound audiences", kind: "words" },
+    { path: "Config.BoundAudiences", label: "Bound audiences", kind: "texts" },
     {
       path: "Config.ClaimMappings",
       label: "Claims",
@@ -304,6 +310,17 @@ export const IDENTITY_FIELDS = [
     fields: [
       { path: "NodeName", label: "Node", required: true },
       { path: "Datacenter", label: "Datacenter", required: true },
+    ],
+  },
+  {
+    path: "TemplatedPolicies",
+    label: "Templated policies",
+    kind: "list",
+    one: "templated policy",
+    fields: [
+      { path: "TemplateName", label: "Template", required: true, placeholder: "builtin/dns" },
+      { path: "TemplateVariables.name", label: "Variable" },
+      { path: "Datacenters", label: "Datacenters", kind: "words", placeholder: "All" },
     ],
   },
 ];

@@ -6,7 +6,7 @@ import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { readCurrent } from "../model/current.js";
 import { pageDraft } from "../model/draft.js";
-import { AUTH_METHOD_FIELDS, BINDING_RULE_FIELDS } from "../model/forms.js";
+import { AUTH_METHOD_FIELDS, BINDING_RULE_FIELDS, NEW_METHOD_FIELDS } from "../model/forms.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "../parts/dialog.js";
 import { documentForm } from "../parts/document.js";
@@ -18,7 +18,7 @@ import { whenEditable } from "../parts/states.js";
 
 /**
  * @typedef {{ ID: string, Description: string, AuthMethod: string, Selector: string, BindType: string,
- *   BindName: string, CreateIndex: number, ModifyIndex: number }} BindingRule
+ *   BindName: string, BindVars?: object, CreateIndex: number, ModifyIndex: number }} BindingRule
  */
 
 const METHODS = "/v1/acl/auth-methods";
@@ -59,7 +59,7 @@ function newMethod(page) {
     documentForm({
       label: "Auth method",
       draft,
-      fields: [{ path: "Name", label: "Name", required: true }, ...fieldsOf(draft)],
+      fields: [...NEW_METHOD_FIELDS, ...fieldsOf(draft)],
       action: "Create the auth method",
     }),
   ];
@@ -94,7 +94,7 @@ function knownMethod(page, name) {
   return () =>
     whenEditable(draft, source, { up: UP(), title: name }, (method) => {
       return [
-        pageHead({ up: UP(), title: name, about: method.Description || `Login via ${method.Type}` }),
+        pageHead({ up: UP(), title: name, about: `Login via ${method.Type}. ${method.Description ?? ""}` }),
         documentForm({
           label: `Auth method ${name}`,
           draft,
@@ -184,7 +184,19 @@ function ruleEditor(method, id, close) {
     close();
   };
   if (id) return { noun, send, read: () => readCurrent(path) };
-  return { noun, send, start: { AuthMethod: method, BindType: "service", BindName: "" } };
+  // The servers accept a rule twice, as after a lost response. Deleting one would then leave the grant.
+  const read = async (/** @type {BindingRule} */ rule) => {
+    /** @type {BindingRule[] | null} */
+    const all = await readCurrent(`${RULES}?authmethod=${encodeURIComponent(method)}`);
+    refresh(RULES);
+    return all?.find((other) => grantOf(other) === grantOf(rule));
+  };
+  return { noun, send, read, start: { AuthMethod: method, BindType: "service", BindName: "" } };
+}
+
+/** What a rule grants, and to whom. @param {BindingRule} rule */
+function grantOf({ Selector = "", BindType, BindName, BindVars }) {
+  return JSON.stringify([Selector, BindType, BindName, Object.values(BindVars ?? {})]);
 }
 
 /** @param {string} id @param {Draft} draft @param {() => void} close */

@@ -86,7 +86,10 @@ function newDraft(kind, redraw) {
       exists: () => "An entry of this kind and name already exists.",
       async send(/** @type {ConfigEntry} */ entry) {
         const isStored = await put("/v1/config?cas=0", entry);
-        if (isStored) go(to("config", entry.Kind, entry.Name));
+        // The API takes the names of fields in any case.
+        const field = (/** @type {string} */ wanted) =>
+          String(Object.entries(entry).findLast(([name]) => name.toLowerCase() === wanted)?.[1] ?? "");
+        if (isStored) go(to("config", field("kind"), FIXED_NAMES[field("kind")] ?? field("name")));
         return isStored;
       },
     },

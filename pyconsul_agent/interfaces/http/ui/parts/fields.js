@@ -4,16 +4,16 @@
  */
 
 import { h } from "../core/view.js";
-import { withEndingsOf } from "../model/value.js";
+import { isList, parsed, typed } from "../model/field-text.js";
 import { notice } from "./notice.js";
 
 /**
  * @typedef {import("../core/view.js").Child} Child
- * @typedef {{ path: string, label: string, kind?: "text" | "number" | "tick" | "words" | "pairs" | "lines" | "service",
- *   hint?: string, placeholder?: string, required?: boolean }} Plain `words`: a list of texts; `lines`: one text of several lines;
- *   `pairs`: an object of texts, typed as `a=b`, or `a` for `a=a`
+ * @typedef {{ path: string, label: string, kind?: import("../model/field-text.js").Kind | "tick", hint?: string,
+ *   placeholder?: string, required?: boolean }} Plain
  * @typedef {{ path: string, label: string, kind: "choice", options: Record<string, string>, hint?: string,
- *   usual?: string }} Choice `usual`: the value that means the same as none
+ *   usual?: string, clears?: string }} Choice `usual`: the value that means the same as none; `clears`: the path of
+ *   what belongs to the previous choice
  * @typedef {{ path: string, label: string, kind: "list" | "map", one: string, fields: Field[], hint?: string }} Several
  *   `map`: the things have names
  * @typedef {Plain | Choice | Several} Field
@@ -24,7 +24,9 @@ import { notice } from "./notice.js";
 /** Names of services to choose from, for fields of the kind `service`. */
 const NAMES = "known-services";
 /** The JSON types of the kinds of fields that hold more than one value. @type {Record<string, string>} */
-const TYPES = { words: "a list", list: "a list", pairs: "an object", map: "an object" };
+const TYPES = { words: "a list", texts: "a list", list: "a list", pairs: "an object", map: "an object" };
+/** The order of an edited map's rows. An object itself puts names that are numbers first. @type {WeakMap<object, string[]>} */
+const rowOrders = new WeakMap();
 
 /**
  * @param {Field[]} fields
@@ -84,7 +86,10 @@ function fieldView(field, value, editOwner, of) {
           {
             value: found === field.usual ? "" : (found ?? ""),
             "aria-label": label,
-            onchange: (/** @type {any} */ event) => set(event.target.value),
+            onchange: (/** @type {any} */ event) => {
+              if (field.clears) editOwner((owner) => withValue(owner, field.clears ?? "", undefined));
+              set(event.target.value);
+            },
           },
           // A value that this form does not know must not be lost by looking at it.
           Object.entries({ ...(found && found !== field.usual && { [found]: found }), ...field.options }).map(
@@ -103,7 +108,7 @@ function fieldView(field, value, editOwner, of) {
           autocomplete: "off",
           spellcheck: "false",
           // Commas would disappear under the fingers if a list were stored at every letter.
-          [field.kind === "words" || field.kind === "pairs" ? "onchange" : "oninput"]: (/** @type {any} */ event) =>
+          [isList(field.kind) ? "onchange" : "oninput"]: (/** @type {any} */ event) =>
             set(parsed(field.kind, event.target.value, found)),
         }),
     field.hint && h("small", null, field.hint),
@@ -112,13 +117,15 @@ function fieldView(field, value, editOwner, of) {
 
 /** @param {Several} field @param {any} found @param {Edit} edit */
 function severalView({ kind, path, label, one, fields, hint }, found, edit) {
-  /** @type {[string, any][]} */
-  const items = Object.entries(found ?? {});
+  const items = rowsOf(found);
   /** @param {(latest: [string, any][]) => [string, any][]} by */
   const store = (by) =>
     edit((latest) => {
-      const changed = by(Object.entries(latest ?? {}));
-      return kind === "list" ? changed.map(([, item]) => item) : Object.fromEntries(changed);
+      const changed = by(rowsOf(latest));
+      if (kind === "list") return changed.map(([, item]) => item);
+      const map = Object.fromEntries(changed);
+      rowOrders.set(map, changed.map(([name]) => name));
+      return map;
     });
   /** @param {number} number @param {(name: string, item: any) => [string, any]} by */
   const change = (number, by) => store((all) => all.map((entry, place) => (place === number ? by(...entry) : entry)));
@@ -173,6 +180,11 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
   );
 }
 
+/** The names or positions of a map or list, with their items. @param {any} items @returns {[string, any][]} */
+function rowsOf(items) {
+  return (rowOrders.get(items) ?? Object.keys(items ?? {})).map((name) => [name, items[name]]);
+}
+
 /**
  * Why a form cannot show this JSON value, or null if it can.
  * @param {Field[]} fields @param {any} value @param {string} [owner] its path, for the message
@@ -211,25 +223,6 @@ function unusedName(one, taken) {
   let number = 1;
   while (taken && `${one}-${number}` in taken) number += 1;
   return `${one}-${number}`;
-}
-
-/** @param {string | undefined} kind @param {string} text @param {unknown} previous */
-function parsed(kind, text, previous) {
-  if (kind === "lines") return withEndingsOf(String(previous), text);
-  if (kind === "number") return text === "" ? undefined : Number(text);
-  if (kind !== "words" && kind !== "pairs") return text;
-  const words = text.split(/[\s,]+/).filter(Boolean);
-  if (kind === "words") return words;
-  return Object.fromEntries(words.map((word) => /^(.*)=(.*)$/.exec(word)?.slice(1) ?? [word, word]));
-}
-
-/** The reverse of `parsed`. @param {string | undefined} kind @param {any} value */
-function typed(kind, value) {
-  if (kind === "pairs")
-    return Object.entries(value ?? {})
-      .map((pair) => pair.join("="))
-      .join(", ");
-  return kind === "words" ? (value ?? []).join(", ") : String(value ?? "");
 }
 
 /** @param {any} value @param {string} path names with dots between */
