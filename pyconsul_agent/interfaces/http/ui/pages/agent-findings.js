@@ -3,6 +3,7 @@
 import { route, to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { count, sentence } from "../model/words.js";
+import { withCode } from "../parts/code.js";
 import { sinceView } from "../parts/since.js";
 
 /** @typedef {import("../model/types.js").Finding} Finding */
@@ -85,9 +86,4 @@ function findingLine({ Severity, Node, Summary, Since, Action }) {
 /** What to do, with its commands as code. @param {string | undefined} action */
 export function adviceView(action) {
   return action && h("p", { class: "related" }, withCode(action));
-}
-
-/** Shows the parts of an agent's message that are in backticks as code. @param {string} text */
-export function withCode(text) {
-  return text.split(/`(.+?)`/).map((part, place) => (place % 2 ? h("code", null, part) : part));
 }

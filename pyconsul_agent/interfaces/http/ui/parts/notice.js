@@ -1,19 +1,41 @@
 /** Short messages at the edge of the page, read out by screen readers. */
 
 import { Refusal } from "../core/api.js";
+import { draw } from "../core/view.js";
+import { withCode } from "./code.js";
 
 const corner = document.createElement("div");
 corner.className = "notices";
 corner.setAttribute("role", "status");
 document.body.append(corner);
 
-/** @param {string} text @param {{ isBad?: boolean }} [options] */
-export function notice(text, { isBad = false } = {}) {
+/** A request that takes longer is announced. */
+const SLOW_MS = 1000;
+
+/**
+ * @param {import("../core/view.js").Child} text @param {{ isBad?: boolean, isLasting?: boolean }} [options]
+ * @returns {() => void} removes it
+ */
+export function notice(text, { isBad = false, isLasting = false } = {}) {
   const line = document.createElement("p");
   line.className = isBad ? "notice bad" : "notice";
-  line.textContent = text;
+  draw(line, text);
   corner.append(line);
-  setTimeout(() => line.remove(), isBad ? 9000 : 4000);
+  const remove = () => line.remove();
+  if (!isLasting) setTimeout(remove, isBad ? 9000 : 4000);
+  return remove;
+}
+
+/** Says that the page is waiting, if a request is slow. @template T @param {Promise<T>} request */
+export async function withProgress(request) {
+  let remove = () => {};
+  const timer = setTimeout(() => (remove = notice("Waiting for the cluster …", { isLasting: true })), SLOW_MS);
+  try {
+    return await request;
+  } finally {
+    clearTimeout(timer);
+    remove();
+  }
 }
 
 /**
@@ -23,12 +45,12 @@ export function notice(text, { isBad = false } = {}) {
  */
 export async function attempt(action, done) {
   try {
-    await action();
+    await withProgress(action());
     notice(done);
     return true;
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
-    notice(error.message, { isBad: true });
+    notice(withCode(error.message), { isBad: true });
     return false;
   }
 }
