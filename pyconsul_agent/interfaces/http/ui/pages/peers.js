@@ -60,8 +60,8 @@ function peeringRow(peering) {
     { key: peering.Name },
     h("th", { scope: "row" }, h("a", { href: to("peers", peering.Name) }, peering.Name)),
     h("td", null, stateWord(peering), cause && h("small", { class: "soft" }, ` ${cause}`)),
-    h("td", null, ageView(peering)),
-    h("td", null, number(importsOf(peering).length)),
-    h("td", null, number(exportsOf(peering).length)),
+    h("td", { "data-label": "For" }, ageView(peering)),
+    h("td", { "data-label": "Imported" }, number(importsOf(peering).length)),
+    h("td", { "data-label": "Exported" }, number(exportsOf(peering).length)),
   );
 }
