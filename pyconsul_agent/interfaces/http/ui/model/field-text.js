@@ -31,12 +31,15 @@ export function parsed(kind, text, previous) {
 export function typed(kind, value) {
   if (!isList(kind)) return String(value ?? "");
   /** @type {string[]} */
-  const items = kind === "pairs" ? Object.entries(value ?? {}).map((pair) => pair.join("=")) : (value ?? []).map(String);
+  const items =
+    kind === "pairs" ? Object.entries(value ?? {}).map((pair) => pair.join("=")) : (value ?? []).map(String);
   const isPlain = (/** @type {string} */ item) => !item.startsWith('"') && itemsOf(kind, item)[0] === item;
   return items.map((item) => (isPlain(item) ? item : `"${item.replaceAll('"', '""')}"`)).join(", ");
 }
 
 /** @param {string | undefined} kind @param {string} text */
 function itemsOf(kind, text) {
-  return [...text.matchAll(kind === "texts" ? TEXT : WORD)].map(([all, quoted]) => quoted?.replaceAll('""', '"') ?? all);
+  return [...text.matchAll(kind === "texts" ? TEXT : WORD)].map(
+    ([all, quoted]) => quoted?.replaceAll('""', '"') ?? all,
+  );
 }

@@ -124,7 +124,10 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
       const changed = by(rowsOf(latest));
       if (kind === "list") return changed.map(([, item]) => item);
       const map = Object.fromEntries(changed);
-      rowOrders.set(map, changed.map(([name]) => name));
+      rowOrders.set(
+        map,
+        changed.map(([name]) => name),
+      );
       return map;
     });
   /** @param {number} number @param {(name: string, item: any) => [string, any]} by */
