@@ -91,7 +91,7 @@ guarded(
     }
     await page.keyboard.press("Control+k");
     await page.keyboard.type("8300");
-    await page.getByText("Nothing matches “8300”.").waitFor();
+    await page.getByText("Nothing matches “8300”. Access control may hide results.").waitFor();
     await page.keyboard.press("Escape");
     await visit(page, "nodes/unseen/health-checks", secured);
     await page.getByText("It may also be hidden by access control.").waitFor();

@@ -1,6 +1,7 @@
 """The agents of the browser tests: dc1 has three servers and a client that failed, dc2 one server with much data.
 
-One more server is a cluster of its own, with ACLs and default deny. Another is enrolled, and has a client.
+One more server is a cluster of its own, with ACLs and default deny. Another is enrolled, and has a client. The
+last one stays empty.
 """
 
 from __future__ import annotations
@@ -40,6 +41,7 @@ class Addresses:
     secured: str
     enrolled: str
     enrolled_data: Path
+    empty: str
 
 
 @contextmanager
@@ -68,6 +70,7 @@ def run_agents(program: Sequence[str], net: str, folder: Path, *flags: str, larg
         other = start(5, "server4", "-server", "-bootstrap-expect", "1", "-datacenter", "dc2", *wan)
         acl_server = start(6, "secured", "-server", "-bootstrap-expect", "1", DEFAULT_DENY)
         founder = start(7, "founder", "-init", usual=())
+        empty = start(9, "empty", "-server", "-bootstrap-expect", "1")
 
         wait(server, "/v1/catalog/nodes", lambda nodes: len(nodes) == 4)
         client.kill()
@@ -81,9 +84,37 @@ def run_agents(program: Sequence[str], net: str, folder: Path, *flags: str, larg
         wait(server, "/v1/catalog/datacenters", lambda found: found == ["dc1", "dc2"])
         wait(server, "/v1/health/node/client1", lambda checks: checks and checks[0]["Status"] == "critical")
         wait(acl_server, f"/v1/acl/tokens?token={MANAGEMENT}", lambda tokens: len(tokens) == 2)
+        wait(empty, "/v1/status/leader", bool)
         yield Addresses(
-            url(server), url(custom_ui_server), url(other), other.pid, url(acl_server), url(founder), folder / "founder"
-        )
+            url(server), url(custom_ui_server), url(other), other.pid, url(acl_server), url(founder),
+            folder / "founder", url(empty),
+        )  # fmt: skip
+
+
+@contextmanager
+def run_federated_pair(program: Sequence[str], net: str, folder: Path, *, has_acls: bool) -> Iterator[str]:
+    """The servers of the primary datacenter `main` and of the secondary `dc1`. Yields the URL of the latter."""
+    tokens = " ".join(f'{name} = "{MANAGEMENT}"' for name in ("initial_management", "agent", "replication"))
+    acl = f'acl {{ enabled = true default_policy = "deny" enable_token_replication = true tokens {{ {tokens} }} }}'
+    settings = f'primary_datacenter = "main" {SETTINGS} {acl if has_acls else ""}'
+    with ExitStack() as stack:
+
+        def start(number: int, datacenter: str, *flags: str) -> AgentProcess:
+            address = f"{net}.{number}"
+            usual = ("-ui", "-server", "-bootstrap-expect", "1", "-datacenter", datacenter, "-hcl", settings)
+            words = words_of(program, datacenter, address, folder / datacenter, *usual, *flags)
+            agent = AgentProcess(words, address, folder / f"{datacenter}.log").start()
+            stack.callback(agent.kill)
+            return agent
+
+        primary = start(1, "main")
+        secondary = start(2, "dc1", "-retry-join-wan", primary.address, "-retry-interval-wan", "1s")
+        wait(primary, f"/v1/catalog/nodes?token={MANAGEMENT}", bool)
+        for number in range(100):  # so that a replica's index is never the primary's
+            primary.call("PUT", f"/v1/kv/filler/{number}?token={MANAGEMENT}", b"1")
+        wait(secondary, f"/v1/catalog/nodes?dc=main&token={MANAGEMENT}", bool)
+        wait(secondary, f"/v1/catalog/nodes?token={MANAGEMENT}", bool)
+        yield url(secondary)
 
 
 @contextmanager

@@ -28,6 +28,10 @@ export const secured = SECURED;
 export const management = MANAGEMENT;
 /** The address of a server that was started with -init; a client has enrolled with it. */
 export const enrolled = process.env.ENROLLED ?? "";
+/** The address of a server without data. */
+export const empty = process.env.EMPTY ?? "";
+/** The primary datacenter, if `secured` is in a secondary one. That is then the only agent. */
+export const primary = process.env.PRIMARY ?? "";
 export const MARKUP = `<x-evil></x-evil><img src=x onerror="evil()">"'&amp;`;
 export const PHONE = { viewport: { width: 375, height: 740 }, isMobile: true, hasTouch: true };
 
@@ -70,6 +74,10 @@ export async function start() {
  * @param {object} [options] of a browser context for this test alone
  */
 export function browse(name, use, options = undefined) {
+  if (!primary) addTest(name, use, options);
+}
+
+function addTest(name, use, options = undefined) {
   const isShared = !options && !process.env.DELAYS;
   tests.push([
     name,
@@ -91,7 +99,7 @@ export function browse(name, use, options = undefined) {
 
 /** A test at the agent with ACLs, logged in unless `secret` is empty. */
 export function guarded(name, use, secret = management) {
-  browse(name, async (page) => {
+  addTest(name, async (page) => {
     await page.goto(`${secured}/ui/mark.svg`);
     await page.evaluate((given) => sessionStorage.setItem("consul:token", given), secret);
     await use(page);
@@ -141,7 +149,7 @@ function observe(page) {
   page.on("pageerror", (error) => complaints.push(error.stack));
   page.on("request", (request) => {
     const url = request.url();
-    if (![agent, moved, large, secured, enrolled].some((address) => url.startsWith(`${address}/`)))
+    if (![agent, moved, large, secured, enrolled, empty].some((address) => url.startsWith(`${address}/`)))
       complaints.push(`asked for ${url}`);
   });
   page.on("console", (message) => {

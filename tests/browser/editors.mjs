@@ -2,9 +2,26 @@
 
 import assert from "node:assert/strict";
 import { setTimeout as sleep } from "node:timers/promises";
-import { accessible, ask, guarded, secured, settled, until, visit } from "./browser.mjs";
+import { accessible, ask, guarded, primary, secured, settled, until, visit } from "./browser.mjs";
 
-export const manage = (path, method, body) => ask(`/v1/${path}`, method, body, secured);
+const REPLICATED = [
+  ...["policies", "roles", "tokens"].map((list) => `acl/${list}`),
+  ...["defaults", "resolver", "intentions"].map((kind) => `config/service-${kind}`),
+];
+
+/** Asks the agent with ACLs. In a secondary datacenter, it also waits until the replicas are current. */
+export async function manage(path, method, body) {
+  const request = () => ask(`/v1/${path}`, method, body, secured);
+  if (!primary) return request();
+  const result = method && (await request());
+  const withoutIndex = (name, value) => (/Index$|Hash/.test(name) ? undefined : value);
+  const listIn = async (list, dc) =>
+    JSON.stringify(await ask(`/v1/${list}?dc=${dc}`, "GET", undefined, secured), withoutIndex);
+  for (const list of REPLICATED)
+    await until(async () => (await listIn(list, "dc1")) === (await listIn(list, primary)), `${list} is replicated`);
+  return method ? result : request();
+}
+
 export const button = (page, name) => page.getByRole("button", { name, exact: true });
 
 /** Long enough for a test to type into a form that shows cached data. */

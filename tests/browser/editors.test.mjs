@@ -196,13 +196,43 @@ guarded("a policy's rules keep their Windows line endings", async (page) => {
   await until(async () => (await manage(`acl/policy/${ID}`)).Rules === '# none\r\nacl = "deny"\r\n', "stored");
 });
 
-test("keeping my change of one source keeps their changes of the others", async () => {
+test("keeping my change of one source or route keeps their changes of the others", async () => {
   const source = await readFile(new URL("../../pyconsul_agent/interfaces/http/ui/model/content.js", import.meta.url));
   const { merged } = await import(`data:text/javascript;base64,${source.toString("base64")}`);
   const [api, old] = ["api", "old"].map((Name) => ({ Name, Action: "allow" }));
   const edited = { ...api, Description: "mine" };
   const denied = { Name: "intruder", Action: "deny" };
   assert.deepEqual(merged([api, old], [edited, old], [api, denied]), [edited, denied]);
+
+  const [a, b, c, x, y] = [..."abcxy"].map((path) => ({ Match: { HTTP: { PathPrefix: `/${path}` } } }));
+  for (const [mine, theirs, both] of [
+    [
+      [x, b, c],
+      [a, b, y],
+      [x, b, y],
+    ],
+    [
+      [a, b, x],
+      [y, a, b, c],
+      [y, a, b, x],
+    ],
+    [
+      [a, b, c, x],
+      [a, b, c, y],
+      [a, b, c, y, x],
+    ],
+    [
+      [a, b],
+      [y, b, c],
+      [y, b],
+    ],
+    [
+      [x, b, c],
+      [b, a, c],
+      [x, b, c],
+    ],
+  ])
+    assert.deepEqual(merged([a, b, c], mine, theirs), both);
 });
 
 guarded("Back shows a restored edit, although the form was left at its end", async (page) => {

@@ -1,7 +1,8 @@
 /** Intentions and forms lose nothing, show no outdated answer, and explain their errors. */
 
 import assert from "node:assert/strict";
-import { guarded, secured, until, visit as visitAt } from "./browser.mjs";
+import { generateKeyPairSync } from "node:crypto";
+import { guarded, save, secured, settled, until, visit as visitAt } from "./browser.mjs";
 import { button, manage } from "./editors.mjs";
 
 const visit = (page, path) => visitAt(page, path, secured);
@@ -152,3 +153,143 @@ guarded("a new policy grants nothing, and a mistyped level is named", async (pag
   await button(page, "Create the policy").click();
   await page.getByText('The rule service "web" has policy = "wrte". Use read, write or deny.').waitFor();
 });
+
+guarded("a subset that is named with a number gets the filter that is typed next", async (page) => {
+  await manage("config", "PUT", { Kind: "service-resolver", Name: "numbered", Subsets: { blue: {}, green: {} } });
+  await visit(page, "config/service-resolver/numbered");
+  await button(page, "Add a subset").click();
+  await page.getByLabel("Name of subset 3").fill("2");
+  await page.keyboard.press("Tab");
+  await page.getByLabel("Filter of 2").waitFor();
+  await page.keyboard.type("Service.Meta.v == 2");
+  await button(page, "Save").click();
+  const read = async () => (await manage("config/service-resolver/numbered")).Subsets;
+  await until(async () => "2" in (await read()), "stored");
+  assert.deepEqual(await read(), { 2: { Filter: "Service.Meta.v == 2" }, blue: {}, green: {} });
+});
+
+guarded("tags keep their spaces, and datacenters are still separated by them", async (page) => {
+  const { ID } = await manage("query", "POST", { Name: "spaced", Service: { Service: "web", Tags: ["blue one"] } });
+  await visit(page, `queries/${ID}`);
+  await page.getByLabel("Tags").fill('blue one, p, "a,b"');
+  await page.getByLabel("Failover to these datacenters").fill("dc2 dc3");
+  await page.keyboard.press("Enter");
+  await page.getByText("Stored", { exact: true }).waitFor();
+  const [{ Service }] = await manage(`query/${ID}`);
+  assert.deepEqual(
+    [Service.Tags, Service.Failover.Datacenters],
+    [
+      ["blue one", "p", "a,b"],
+      ["dc2", "dc3"],
+    ],
+  );
+});
+
+guarded("the last digit of a weight can be corrected", async (page) => {
+  await visit(page, "config/create");
+  await page.getByLabel("Kind").selectOption("service-splitter");
+  await button(page, "Add a split").click();
+  const weight = page.getByLabel("Weight (%) of split 1");
+  for (const key of [..."0.05", "Backspace", "1"]) {
+    await weight.press(key);
+    await settled(page);
+  }
+  assert.equal(await weight.inputValue(), "0.01");
+});
+
+guarded("a new auth method drops what was typed for another type", async (page) => {
+  await visit(page, "acls/auth-methods/create");
+  await page.getByLabel("JWKS URL").fill("https://login.example.com/keys");
+  await page.getByLabel("Type").selectOption("kubernetes");
+  await button(page, "JSON").click();
+  assert.doesNotMatch(await page.locator("main textarea").inputValue(), /JWKSURL/);
+});
+
+guarded("a binding rule whose response was lost is created once", async (page) => {
+  const key = generateKeyPairSync("ec", { namedCurve: "P-256" }).publicKey.export({ type: "spki", format: "pem" });
+  await manage("acl/auth-method", "PUT", { Name: "once", Type: "jwt", Config: { JWTValidationPubKeys: [key] } });
+  await visit(page, "acls/auth-methods/once");
+  await button(page, "New binding rule").click();
+  await page.getByLabel("Name", { exact: true }).fill("web");
+  await page.route(/v1\/acl\/binding-rule\?/, (route) => route.fetch().then(() => route.abort()), { times: 1 });
+  await button(page, "Create the rule").click();
+  await page.getByText("not responding").waitFor();
+  await button(page, "Create the rule").click();
+  await page.getByText("This binding rule already exists.").waitFor();
+  assert.equal((await manage("acl/binding-rules?authmethod=once")).length, 1);
+});
+
+guarded("one's own write is no conflict, although its response was lost", async (page) => {
+  await manage("kv/unanswered", "PUT", "before");
+  await visit(page, "kv/unanswered/edit");
+  await page.getByLabel("Value of unanswered").fill("mine");
+  await page.route(/v1\/kv\/unanswered\?cas/, (route) => route.fetch().then(() => route.abort()), { times: 1 });
+  await save(page);
+  await page.locator("button:disabled", { hasText: "Save" }).waitFor();
+  assert.equal(await page.getByRole("alert").count(), 0);
+});
+
+guarded("a new entry in lowercase JSON leads to its page", async (page) => {
+  await visit(page, "config/create");
+  await editJson(page, () => ({ kind: "service-defaults", name: "lowered" }));
+  await button(page, "Store it").click();
+  await page.waitForURL("**/config/service-defaults/lowered");
+});
+
+guarded(
+  "the intention test leaves HTTP rules open, and an address opens only an intention that exists",
+  async (page) => {
+    await manage("config", "PUT", { Kind: "service-defaults", Name: "ruled", Protocol: "http" });
+    const Sources = [{ Name: "caller", Permissions: [{ Action: "allow", HTTP: { PathPrefix: "/" } }] }];
+    await manage("config", "PUT", { Kind: "service-intentions", Name: "ruled", Sources });
+    await manage(intention("a:b", "c:d"), "PUT", { Action: "deny" });
+    await visit(page, "intentions/nobody:ruled");
+    await page.getByText("The intention nobody:ruled does not exist").waitFor();
+    await page.getByLabel("Source", { exact: true }).fill("caller");
+    await page.getByLabel("Destination", { exact: true }).fill("ruled");
+    await button(page, "Ask").click();
+    await page.getByText("It depends on the request").waitFor();
+    await visit(page, "intentions/a:b:c:d");
+    assert.equal(await page.getByLabel("From").inputValue(), "a:b");
+    await button(page, "Cancel").click();
+  },
+);
+
+guarded("a token's templated policy can be removed, and one's own token offers no Delete", async (page) => {
+  const TemplatedPolicies = [{ TemplateName: "builtin/service", TemplateVariables: { Name: "web" } }];
+  const { AccessorID } = await manage("acl/token", "PUT", { TemplatedPolicies });
+  await visit(page, `acls/tokens/${AccessorID}`);
+  assert.equal(await page.getByLabel("Variable of templated policy 1").inputValue(), "web");
+  assert.equal(await button(page, "Delete").count(), 1);
+  await button(page, "Remove templated policy 1").click();
+  await button(page, "Save").click();
+  await page.getByText("Grants nothing beyond the default.").waitFor();
+  await page.route("**/v1/acl/roles*", (route) => route.fulfill({ status: 500, body: "disk error" }));
+  await visit(page, `acls/tokens/${(await manage("acl/token/self")).AccessorID}`);
+  await page.getByText("The list is not known. disk error").waitFor();
+  assert.deepEqual([await button(page, "Save").count(), await button(page, "Delete").count()], [1, 0]);
+});
+
+guarded("a built-in policy with a slash in its name can be described", async (page) => {
+  await visit(page, `acls/policies/${(await manage("acl/policy/name/builtin/global-read-only")).ID}`);
+  await page.getByLabel("Description").fill("For auditors");
+  await button(page, "Save").click();
+  await page.getByText("Stored", { exact: true }).waitFor();
+});
+
+const versionRules = { Name: "versions", Rules: 'key_prefix "trial/" { policy = "write" }' };
+const versionReader = await manage("acl/token", "PUT", { Policies: [await manage("acl/policy", "PUT", versionRules)] });
+guarded(
+  "a key's versions return with the right to read it",
+  async (page) => {
+    for (const value of ["one", "two"]) await manage("kv/trial/regained", "PUT", value);
+    await visit(page, "kv/trial/regained/edit");
+    const grant = (Policies) => manage(`acl/token/${versionReader.AccessorID}`, "PUT", { Policies });
+    await grant([]);
+    await manage("kv/trial/regained", "PUT", "three");
+    await page.getByText("Your token may not see this").waitFor();
+    await grant(versionReader.Policies);
+    await page.getByRole("button", { name: "Compare and roll back" }).nth(1).waitFor({ timeout: 30_000 });
+  },
+  versionReader.SecretID,
+);

@@ -145,3 +145,56 @@ guarded("a policy lists the roles that use it", async (page) => {
   await visit(page, `acls/policies/${ID}`, secured);
   await page.getByRole("region", { name: "Roles using it" }).getByRole("link", { name: "its-role" }).waitFor();
 });
+
+browse(
+  "a login in another tab, by link or by secret, leaves an edit as it is",
+  async (page, context) => {
+    const admin = readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8").trim();
+    await visit(page, "kv", enrolled);
+    await logIn(page, admin, { stay: true });
+    await visit(page, "acls/roles/create", enrolled);
+    await page.getByLabel("Description").fill("unsaved");
+    const other = await context.newPage();
+    await followLink(other);
+    assert.equal(await other.evaluate(() => localStorage.getItem("consul:token")), admin);
+    await button(other, "Log out").click();
+    await until(async () => (await tabToken(page)) === admin, "the tab has its own copy");
+    assert.equal(await page.getByLabel("Description").inputValue(), "unsaved");
+  },
+  {},
+);
+
+browse(
+  "Log out clears another tab with the same token, even during an edit",
+  async (page, context) => {
+    await visit(page, "kv", secured);
+    await logIn(page, management, { stay: true });
+    const other = await context.newPage();
+    await visit(other, "acls/roles/create", secured);
+    await other.getByLabel("Description").fill("unsaved");
+    await button(page, "Log out").click();
+    await button(other.locator(".who"), "Log in").waitFor();
+    assert.equal(await tabToken(other), null);
+  },
+  {},
+);
+
+browse("a slow link shows progress, and its failure is explained", async (page) => {
+  const { promise: isAnnounced, resolve } = Promise.withResolvers();
+  const refusal = { status: 403, body: "ACL not found" };
+  await page.route("**/v1/internal/ui/login*", (route) => isAnnounced.then(() => route.fulfill(refusal)));
+  await page.goto(`${enrolled}/ui/#login=code`);
+  await page.getByText("Waiting for the cluster").waitFor();
+  resolve();
+  await page.getByText("The token that created this link was replaced or deleted.").waitFor();
+  assert.equal(await page.getByText("Waiting for the cluster").count(), 0);
+});
+
+browse("the policy for DNS says that enrollment maintains it", async (page) => {
+  await followLink(page);
+  await visit(page, "acls/policies", enrolled);
+  await page.getByRole("link", { name: "enrollment-dns" }).click();
+  await page.getByText("Enrollment maintains this policy.").waitFor();
+  await button(page, "Save").waitFor();
+  assert.equal(await button(page, "Delete").count(), 0);
+});

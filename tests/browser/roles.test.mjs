@@ -111,3 +111,75 @@ withDatabase("the end of an instance's drain on a drained node does not claim th
   await button(page.locator('[data-instance="pg3 pg"]'), "Bring back into service").click();
   await page.getByText("pg on pg3 stays out of service, because its node is in maintenance").waitFor();
 });
+
+/** Registers a machine with both roles, of which it holds one. */
+async function machine(Service, Node, held) {
+  for (const role of ["primary", "replica"])
+    await manage("catalog/register", "PUT", {
+      Node,
+      Address: "10.0.0.9",
+      Service: { ID: `${Node}-${role}`, Service, Port: 5432, Meta: { "pyconsul-role": role } },
+      Check: {
+        CheckID: role,
+        Name: role,
+        ServiceID: `${Node}-${role}`,
+        Status: role === held ? "passing" : "critical",
+        Output: `{\n  "is ${role}": ${role === held}\n}`,
+      },
+    });
+}
+
+async function trio(service) {
+  for (const number of [1, 2, 3]) await machine(service, `${service}${number}`, number === 1 ? "primary" : "replica");
+}
+
+guarded("a primary that left is named first, since it left, although a replica left later", async (page) => {
+  await trio("ledger");
+  await sleep(1100);
+  await manage("catalog/deregister", "PUT", { Node: "ledger1" });
+  const { Time } = (await manage("changes?kind=service&node=ledger1&newest&limit=1")).Changes[0];
+  await manage("catalog/deregister", "PUT", { Node: "ledger3" });
+  for (const path of ["services/ledger/instances", "overview"]) {
+    await visit(page, path, secured);
+    const line = lineOf(page, "held the role last");
+    await line.locator(`.since time[datetime="${new Date(Time).toISOString()}"]`).waitFor();
+    assert.match(await line.locator(".output").first().innerText(), /^ledger1-primary on ledger1/);
+  }
+  await lineOf(page, '{ "is primary": false }').waitFor();
+  await page
+    .getByRole("region", { name: "Recent health changes" })
+    .getByText(/ledger1: deregistered/)
+    .waitFor();
+
+  // A later holder that fails is the last one.
+  await machine("ledger", "ledger2", "primary");
+  await machine("ledger", "ledger2", "replica");
+  await lineOf(page, "held the role last").waitFor({ state: "detached" });
+  await visit(page, "services/ledger/instances/ledger1/ledger1-primary/health-checks", secured);
+  await page.getByText("ledger1-primary on ledger1 is not among them.").waitFor();
+});
+
+guarded("a node that holds a role passes, and its warning leaves a standby on standby", async (page) => {
+  await trio("shop");
+  await visit(page, "nodes?search=shop1", secured);
+  await page.locator(".row .health-columns .passing").waitFor();
+  const Check = { Name: "disk", Status: "warning" };
+  await manage("catalog/register", "PUT", { Node: "shop2", Address: "10.0.0.9", Check });
+  await visit(page, "services", secured);
+  await page.locator(".row", { hasText: /^shop/ }).getByText("2 of 3 healthy, 3 on standby").waitFor();
+  await visit(page, "services/shop/instances/shop1/shop1-primary/health-checks", secured);
+  await page.locator('[data-instance="shop2 shop2-primary"] > summary .word.standby').waitFor();
+  await button(page.locator('[data-instance="shop1 shop1-primary"]'), "Deregister").click();
+  await page.getByText("No healthy instance of shop with the role primary will be left.").waitFor();
+});
+
+guarded("a flapping standby does not pass, and a drained replica needs no attention", async (page) => {
+  await trio("till");
+  for (const held of ["primary", "replica", "primary", "replica"]) await machine("till", "till3", held);
+  const Check = { CheckID: "_node_maintenance", Name: "Maintenance", Status: "critical" };
+  await manage("catalog/register", "PUT", { Node: "till2", Address: "10.0.0.9", Check });
+  await manage("catalog/deregister", "PUT", { Node: "till3", CheckID: "replica" });
+  await visit(page, "overview", secured);
+  await lineOf(page, /^tillflappingcurrently on standby/).waitFor();
+  assert.equal(await lineOf(page, "till2-primary").count(), 0);
+});

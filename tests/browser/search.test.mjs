@@ -61,4 +61,24 @@ browse("the search says that it could not look", async (page) => {
   await search(page, "payments");
   await page.getByText("Could not search instances, keys, nodes and services").waitFor();
   assert.equal(await page.getByText("Nothing matches").count(), 0);
+  await page.unrouteAll();
+  await page.getByRole("option", { name: "payments service" }).waitFor();
+  await page.getByText("Could not search").waitFor({ state: "detached" });
+});
+
+browse("the search prefers the instance that serves, takes a node's name, and counts what it omits", async (page) => {
+  for (let number = 10; number < 80; number += 1) {
+    const Service = { Service: "ledger", Tags: ["scribe"] };
+    const Check = { Name: "role", ServiceID: "ledger", Status: number === 77 ? "passing" : "critical" };
+    await register(`desk${number}`, { Service, Check });
+  }
+  await visit(page, "nodes");
+  await page.evaluate(() => dispatchEvent(new KeyboardEvent("keydown", { key: "K", ctrlKey: true })));
+  const field = page.getByRole("dialog").getByRole("combobox");
+  await field.fill("scribe");
+  await page.getByText("20 more match.").waitFor();
+  assert.match(await page.getByRole("option").first().innerText(), /instance on desk77/);
+  await field.fill("ledger desk42");
+  assert.match(await page.getByRole("option").innerText(), /instance on desk42/);
+  for (let number = 10; number < 80; number += 1) await deregister(`desk${number}`);
 });

@@ -23,7 +23,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.browser.agents import run_agents, run_enrolled_servers, url
+from tests.browser.agents import run_agents, run_enrolled_servers, run_federated_pair, url
 from tests.support.acl import MANAGEMENT
 from tests.support.addresses import claimed_net
 from tests.support.processes import OURS, ROOT
@@ -78,7 +78,7 @@ def variables(request, chromium, packages, tmp_path_factory):
             "LARGE_PID": str(addresses.large_pid),
             "SECURED": addresses.secured, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium, "MODULES": str(packages),
             "ENROLLED": addresses.enrolled, "ENROLLED_DATA": str(addresses.enrolled_data), "PYTHON": sys.executable,
-            "FULL": "1" if request.param else "",
+            "EMPTY": addresses.empty, "FULL": "1" if request.param else "",
         }  # fmt: skip
 
 
@@ -103,6 +103,23 @@ def test_ui_claims_no_health_during_an_outage(chromium, packages, tmp_path):
             "MODULES": str(packages), "SERVER_PIDS": ",".join(str(server.pid) for server in servers),
         }  # fmt: skip
         run_in_node(OUTAGE, variables)
+
+
+@pytest.mark.parametrize(
+    ("has_acls", "files"),
+    [
+        pytest.param(True, ("restore.test.mjs", "editors.test.mjs", "token-editor.test.mjs"), id="with-acls"),
+        pytest.param(False, ("restore.test.mjs",), id="without-acls"),
+    ],
+)
+def test_ui_writes_in_a_secondary_datacenter(has_acls, files, chromium, packages, tmp_path):
+    with claimed_net(NET) as net, run_federated_pair(OURS, net, tmp_path, has_acls=has_acls) as secondary:
+        variables = {
+            "AGENT": secondary, "SECURED": secondary, "MANAGEMENT": MANAGEMENT, "CHROMIUM": chromium,
+            "MODULES": str(packages), "PRIMARY": "main",
+        }  # fmt: skip
+        for file in files:
+            run_in_node(file, variables)
 
 
 def run_in_node(file, variables):

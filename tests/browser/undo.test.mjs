@@ -80,3 +80,25 @@ guarded("the first of a key's 30 versions can be restored", async (page) => {
   await page.getByRole("button", { name: "Compare and roll back" }).last().click();
   await page.locator(".diff .added").getByText("value 1", { exact: true }).waitFor();
 });
+
+guarded("the preview of a large undo names first what it destroys", async (page) => {
+  await store(Array.from({ length: 250 }, (_, at) => `trial/crowded/${at}`));
+  await manage("kv/trial/crowded/?recurse", "DELETE");
+  await store(["trial/crowded/99", "trial/crowded/new"], "later");
+  await visit(page, "kv/trial/crowded/", secured);
+  await undo(page, "keys deleted");
+  const lines = page.getByRole("list", { name: "Keys" }).getByRole("listitem");
+  assert.match(await lines.nth(0).innerText(), /crowded\/new\s+deleted/);
+  assert.match(await lines.nth(1).innerText(), /crowded\/99\s+set back/);
+});
+
+guarded("the undo of one key shows its values, and says that it has changed since", async (page) => {
+  for (const value of ["first", "second", "third"]) await manage("kv/trial/compared/key", "PUT", value);
+  await visit(page, "kv/trial/compared/", secured);
+  await lineOf(page, "changed").last().getByRole("button", { name: "Undo" }).click();
+  await page.getByText("It has changed since.").waitFor();
+  assert.deepEqual(await page.locator(".diff code").allInnerTexts(), ["third", "first"]);
+  await button(page, "Roll back 1 key").click();
+  await page.getByText("Rolled back: ").waitFor();
+  assert.equal(await manage("kv/trial/compared/key?raw"), "first");
+});

@@ -260,7 +260,7 @@ def test_age_is_that_of_the_newest_backup_that_is_left():
         node = await site.found(backup={"interval": "5m"})
         await asyncio.sleep(320)
         for _ in ("the second backup", "its replacement"):
-            site.files(node).remove(f"{FOLDER}/{max(list_backups(site, node))}")
+            site.files(node).remove(list_backups(site, node)[-1])
             await asyncio.sleep(30)
         gauges = (await site.ok("GET /v1/agent/metrics"))["Gauges"]
         assert [350 < gauge["Value"] < 390 for gauge in gauges if "backup.age" in gauge["Name"]] == [True]

@@ -1,0 +1,60 @@
+/** Config entries and intentions are saved and restored alike in every datacenter, and a real conflict is found. */
+
+import assert from "node:assert/strict";
+import { guarded, secured, until, visit } from "./browser.mjs";
+import { button, manage } from "./editors.mjs";
+
+const store = (Name, Protocol) => manage("config", "PUT", { Kind: "service-defaults", Name, Protocol });
+const protocolOf = async (name) => (await manage(`config/service-defaults/${name}`)).Protocol;
+
+async function undoLatest(page, path, change) {
+  await visit(page, `config/${path}`, secured);
+  await page.locator(".commits > li", { hasText: change }).first().getByRole("button", { name: "Undo" }).click();
+  await page.getByRole("heading", { name: /^Restore the / }).waitFor();
+}
+
+guarded("an entry is saved, and that is undone", async (page) => {
+  await store("restored", "http");
+  await visit(page, "config/service-defaults/restored", secured);
+  await page.getByLabel("Protocol").selectOption("grpc");
+  await button(page, "Save").click();
+  await until(async () => (await protocolOf("restored")) === "grpc", "saved");
+  await undoLatest(page, "service-defaults/restored", "changed");
+  assert.doesNotMatch(await page.getByRole("dialog").innerText(), /changed since/);
+  await button(page, "Restore it").click();
+  await page.getByText("Restored: ").waitFor();
+  assert.equal(await protocolOf("restored"), "http");
+});
+
+guarded("the creation of an entry is undone, with a note on later changes", async (page) => {
+  for (const protocol of ["http", "grpc"]) await store("unborn", protocol);
+  await undoLatest(page, "service-defaults/unborn", "created");
+  await page.getByText("It has changed since.").waitFor();
+  await button(page, "Delete the entry").click();
+  await page.getByText("Restored: ").waitFor();
+  assert.equal(await protocolOf("unborn"), undefined);
+});
+
+guarded("an entry that changes during the preview is not restored", async (page) => {
+  for (const protocol of ["http", "grpc"]) await store("contested", protocol);
+  await undoLatest(page, "service-defaults/contested", "changed");
+  await store("contested", "http2");
+  await button(page, "Restore it").click();
+  await page.getByText("It was just changed by another client").waitFor();
+  assert.equal(await protocolOf("contested"), "http2");
+});
+
+guarded("a deleted intention comes back, and the preview does not promise its ID", async (page) => {
+  const create = (SourceName) =>
+    manage("connect/intentions", "POST", { SourceName, DestinationName: "renumbered", Action: "allow" });
+  const read = (source) => manage(`connect/intentions/exact?source=${source}&destination=renumbered`);
+  const [kept, lost] = [await create("kept"), await create("lost")];
+  await manage(`connect/intentions/${lost.ID}`, "DELETE");
+  await undoLatest(page, "service-intentions/renumbered", "from lost: allowed → no intention");
+  const preview = await page.getByRole("dialog").innerText();
+  assert.match(preview, /The intentions from lost do not get their earlier IDs back/);
+  assert.ok(!preview.includes(lost.ID));
+  await button(page, "Restore it").click();
+  await page.getByText("Restored: ").waitFor();
+  assert.deepEqual([(await read("lost")).Action, (await read("kept")).ID], ["allow", kept.ID]);
+});
