@@ -23,7 +23,7 @@ _EMPTY_EXPORT = patterns.pattern(r"^export \{\};$", re.MULTILINE)
 _ANY_IMPORT_OR_EXPORT = patterns.pattern(r"^(?:import|export)\b.*", re.MULTILINE)
 _UNCLOSED_TEMPLATE = patterns.pattern(r"^[^`\n]*`(?:[^`\n]*`[^`\n]*`)*[^`\n]*$", re.MULTILINE)
 _LINE_COMMENT = patterns.pattern(r"^[ \t]*//.*\n", re.MULTILINE)
-_BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*.*?\*/[ \t]*\n", re.MULTILINE | re.DOTALL)
+_BLOCK_COMMENT = patterns.pattern(r"^[ \t]*/\*(?>.*?\*/)[ \t]*\n", re.MULTILINE | re.DOTALL)
 _STYLE_IMPORT = patterns.pattern(r'^@import "([^"]+)";$', re.MULTILINE)
 
 
@@ -73,6 +73,11 @@ def _add(path: str, read: FileReader, modules: dict[str, str], parts: list[str],
 
 
 def _without_comments(text: str) -> str:
+    r"""Remove the comments that have their lines to themselves.
+
+    >>> _without_comments("/** @type {any} */ (a).b();\n/** Gone. */\n")
+    '/** @type {any} */ (a).b();\n'
+    """
     return _LINE_COMMENT.sub("", _BLOCK_COMMENT.sub("", text))
 
 
