@@ -4,10 +4,11 @@ import assert from "node:assert/strict";
 import { browse, visit } from "./browser.mjs";
 
 const SEEDS = 20;
+const SOURCES = `${import.meta.dirname}/../../pyconsul_agent/interfaces/http/ui`;
 
 /** Runs in the page. Returns the number of fields that it tried, and what went wrong. */
 async function tryAllForms(seeds) {
-  const load = (path) => import(`/ui/${path}.js`);
+  const load = (path) => import(`/ui/sources/${path}.js`);
   const modules = await Promise.all(["model/forms", "parts/fields", "core/view", "model/content"].map(load));
   const { fieldsView, draw, isEqual, ...forms } = Object.assign({}, ...modules);
   const { CONFIG_FIELDS, AUTH_METHOD_FIELDS, QUERY_FIELDS, BINDING_RULE_FIELDS, IDENTITY_FIELDS } = forms;
@@ -85,6 +86,10 @@ async function tryAllForms(seeds) {
 
 browse("every field of every form keeps awkward values, and changes only itself", async (page) => {
   await visit(page, "nowhere");
+  // The agent serves only a bundle, which exports nothing.
+  await page.route("**/ui/sources/**", (route) =>
+    route.fulfill({ path: `${SOURCES}/${route.request().url().split("/ui/sources/")[1]}` }),
+  );
   const { tried, faults } = await page.evaluate(tryAllForms, SEEDS);
   assert.deepEqual(faults.slice(0, 10), []);
   assert.ok(tried > 100 * SEEDS, `only ${tried} fields were tried`);
