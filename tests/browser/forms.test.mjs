@@ -278,7 +278,8 @@ guarded("a built-in policy with a slash in its name can be described", async (pa
 });
 
 const versionRules = { Name: "versions", Rules: 'key_prefix "trial/" { policy = "write" }' };
-const versionReader = await manage("acl/token", "PUT", { Policies: [await manage("acl/policy", "PUT", versionRules)] });
+await manage("acl/policy", "PUT", versionRules);
+const versionReader = await manage("acl/token", "PUT", { Policies: [{ Name: "versions" }] });
 guarded(
   "a key's versions return with the right to read it",
   async (page) => {

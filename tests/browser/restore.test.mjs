@@ -22,7 +22,7 @@ guarded("an entry is saved, and that is undone", async (page) => {
   await undoLatest(page, "service-defaults/restored", "changed");
   assert.doesNotMatch(await page.getByRole("dialog").innerText(), /changed since/);
   await button(page, "Restore it").click();
-  await page.getByText("Restored: ").waitFor();
+  await page.getByText(/^Restored: /).waitFor();
   assert.equal(await protocolOf("restored"), "http");
 });
 
@@ -31,7 +31,7 @@ guarded("the creation of an entry is undone, with a note on later changes", asyn
   await undoLatest(page, "service-defaults/unborn", "created");
   await page.getByText("It has changed since.").waitFor();
   await button(page, "Delete the entry").click();
-  await page.getByText("Restored: ").waitFor();
+  await page.getByText(/^Restored: /).waitFor();
   assert.equal(await protocolOf("unborn"), undefined);
 });
 
@@ -55,6 +55,6 @@ guarded("a deleted intention comes back, and the preview does not promise its ID
   assert.match(preview, /The intentions from lost do not get their earlier IDs back/);
   assert.ok(!preview.includes(lost.ID));
   await button(page, "Restore it").click();
-  await page.getByText("Restored: ").waitFor();
+  await page.getByText(/^Restored: /).waitFor();
   assert.deepEqual([(await read("lost")).Action, (await read("kept")).ID], ["allow", kept.ID]);
 });

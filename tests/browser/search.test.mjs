@@ -77,8 +77,8 @@ browse("the search prefers the instance that serves, takes a node's name, and co
   const field = page.getByRole("dialog").getByRole("combobox");
   await field.fill("scribe");
   await page.getByText("20 more match.").waitFor();
-  assert.match(await page.getByRole("option").first().innerText(), /instance on desk77/);
+  assert.match(await page.getByRole("dialog").getByRole("option").first().innerText(), /instance on desk77/);
   await field.fill("ledger desk42");
-  assert.match(await page.getByRole("option").innerText(), /instance on desk42/);
+  assert.match(await page.getByRole("dialog").getByRole("option").innerText(), /instance on desk42/);
   for (let number = 10; number < 80; number += 1) await deregister(`desk${number}`);
 });
