@@ -7,7 +7,7 @@ import functools
 import inspect
 import itertools
 from collections.abc import Iterator
-from types import CodeType
+from types import CodeType, FrameType
 
 CACHED_CODE_OBJECTS_MAX = 256
 _FALLIBLE_OPERATIONS = (
@@ -135,22 +135,45 @@ def yield_offsets(code: CodeType) -> frozenset[int]:
 
 
 @functools.lru_cache(CACHED_CODE_OBJECTS_MAX)
-def managed_names(code: CodeType, offset: int, after_offset: int) -> list[str]:
+def managed_names(code: CodeType, offset: int, after_offset: int) -> list[tuple[str, list[str]]]:
     """Return the variables of the `with` statements that enclose `offset`, and that begin after `after_offset`.
 
-    That is `name` in both `with make() as name` and `with name`.
+    Each comes with the dotted name of what the statement calls: `("a", [])` for `with a`, and `("b", ["m", "f"])` for
+    `with m.f() as b`. Statements with other expressions are left out.
     """
     bytecode = _Bytecode(code)
-    names = []
+    instructions = bytecode.instructions
+    names: list[tuple[str, list[str]]] = []
     for position in bytecode.with_statements(offset):
-        if bytecode.instructions[position - 1].offset <= after_offset:
+        if instructions[position - 1].offset <= after_offset:
             continue
-        target = bytecode.instructions[position]
-        if target.opname in _NAME_STORES:
-            names.append(target.argval[0] if isinstance(target.argval, tuple) else target.argval)
-            continue
-        copy_position = max(at for at in range(position) if bytecode.instructions[at].opname == "COPY")
-        source = bytecode.instructions[copy_position - 1]  # the context manager is copied to look `__exit__` up
+        # The context manager is copied to look `__exit__` up, and that instruction has its place in the source.
+        copy_position = max(at for at in range(position) if instructions[at].opname == "COPY")
+        source, copy = instructions[copy_position - 1 : copy_position + 1]
+        target = instructions[position]
         if source.opname.startswith(_NAME_LOADS) or source.opname == "STORE_FAST_LOAD_FAST":
-            names.append(source.argval[-1] if isinstance(source.argval, tuple) else source.argval)
+            if source.positions == copy.positions or source.opname == "STORE_FAST_LOAD_FAST":
+                names.append((_variables(source)[-1], []))
+        elif source.opname.startswith("CALL") and source.positions == copy.positions and target.opname in _NAME_STORES:
+            if callee := _callee(instructions[:copy_position]):
+                names.append((_variables(target)[0], callee))
     return names
+
+
+def _callee(instructions: list[dis.Instruction]) -> list[str]:
+    """Return the dotted name that the last instruction calls. Its parts start where the call does in the source."""
+
+    def start(item: dis.Instruction) -> object:
+        return item.positions and (item.positions.lineno, item.positions.col_offset)
+
+    loads = (item for item in instructions if item.opname.startswith((*_NAME_LOADS, "LOAD_ATTR")))
+    return [_variables(item)[0] for item in loads if start(item) == start(instructions[-1])]
+
+
+def _variables(item: dis.Instruction) -> tuple[str, ...]:
+    return item.argval if isinstance(item.argval, tuple) else (item.argval,)
+
+
+def is_unwinding_with(frame: FrameType) -> bool:
+    """Return whether a frame is calling `__exit__` because of an exception."""
+    return frame.f_code.co_code[frame.f_lasti] == dis.opmap["WITH_EXCEPT_START"]

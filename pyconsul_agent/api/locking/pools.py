@@ -7,9 +7,11 @@ the jobs that a process pool has queued for its workers. So this module empties 
 
 from __future__ import annotations
 
+import functools
+import inspect
 import queue
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from concurrent.futures import CancelledError, Executor
 from contextlib import suppress
 from types import FrameType
@@ -20,13 +22,10 @@ from pyconsul_agent.api.locking.clauses import managed_names
 THREAD_MODULE, PROCESS_MODULE = "concurrent.futures.thread", "concurrent.futures.process"
 
 
-def drop_queued_jobs(frames: list[FrameType], entry_offset: int) -> bool:
-    """Cancel the waiting jobs of a block's own pools, and return whether there were any.
-
-    `frames` is the stack up to the block's frame, which entered the block at `entry_offset`.
-    """
+def drop_queued_jobs(pools: Iterable[Executor]) -> bool:
+    """Cancel the waiting jobs of these pools, and return whether there were any."""
     dropped_count = 0
-    for pool in _own_pools(frames, entry_offset):
+    for pool in pools:
         modules = {base.__module__ for base in type(pool).__mro__}
         if THREAD_MODULE in modules:
             dropped_count += _drop_thread_jobs(pool)
@@ -35,16 +34,28 @@ def drop_queued_jobs(frames: list[FrameType], entry_offset: int) -> bool:
     return dropped_count > 0
 
 
-def _own_pools(frames: list[FrameType], entry_offset: int) -> Iterator[Executor]:
-    """Yield the pools that the block is shutting down, or will shut down at the end of a `with` statement."""
+def own_pools(frames: list[FrameType], entry_offset: int) -> Iterator[Executor]:
+    """Yield the pools that a block is shutting down, or will shut down at the end of a `with` statement.
+
+    `frames` is the stack up to the block's frame, which entered the block at `entry_offset`.
+    """
     for frame in frames:
         names = managed_names(frame.f_code, frame.f_lasti, entry_offset if frame is frames[-1] else -1)
         if frame.f_code.co_name == "shutdown" and frame.f_globals.get("__name__") in (THREAD_MODULE, PROCESS_MODULE):
-            names = ["self"]
-        for name in names:
-            value: Any = frame.f_locals.get(name, frame.f_globals.get(name))
-            if issubclass(type(value), Executor):
+            names = [("self", [])]
+        for name, callee in names:
+            value = _look_up(frame, [name])
+            # Another context manager may only lend the pool, as `nullcontext` does.
+            if issubclass(type(value), Executor) and (not callee or _look_up(frame, callee) is type(value)):
                 yield value
+
+
+def _look_up(frame: FrameType, names: list[str]) -> Any:
+    """Return what a dotted name stands for, or the function of a `partial`, without running any of the block's code."""
+    value = frame.f_locals.get(names[0], frame.f_globals.get(names[0]))
+    for name in names[1:]:
+        value = inspect.getattr_static(value, name, None)
+    return value.func if type(value) is functools.partial else value
 
 
 def _drop_thread_jobs(pool: Any) -> int:

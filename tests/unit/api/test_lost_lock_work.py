@@ -6,7 +6,7 @@ import functools
 import threading
 import time
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 
 import pytest
 import uvloop
@@ -64,6 +64,22 @@ def test_idle_uvloop_is_stopped_and_its_tasks_clean_up(consul, run):
 
     with pytest.raises(LockLost), consul.client.lock("job") as lock:
         run(main())
+    assert steps == ["cleaned up"]
+
+
+def test_busy_task_under_uvloop_finishes_its_clean_up(consul):
+    steps = []
+
+    async def main():
+        try:
+            lose(lock)
+            work()
+        finally:
+            await asyncio.sleep(0.1)
+            steps.append("cleaned up")
+
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        uvloop.run(main())
     assert steps == ["cleaned up"]
 
 
@@ -164,7 +180,7 @@ def test_own_pool_starts_no_further_job(consul, tmp_path, lose_during_the_first_
 
 
 def test_pool_in_the_locks_own_statement_is_its_own(consul, tmp_path, lose_during_the_first_job):
-    with pytest.raises(LockLost), consul.client.lock("job") as lock, ThreadPoolExecutor(1) as pool:
+    with pytest.raises(LockLost), consul.client.lock("job") as lock, concurrent.futures.ThreadPoolExecutor(1) as pool:
         futures = [pool.submit(job, tmp_path, number) for number in range(5)]
         lose_during_the_first_job(lock)
         concurrent.futures.wait(futures)
@@ -177,6 +193,43 @@ def test_pool_around_the_block_is_untouched(consul, tmp_path, lose_during_the_fi
         lose_during_the_first_job(lock)
         concurrent.futures.wait(futures)
     assert len(list(tmp_path.glob("started-*"))) == 5
+
+
+@pytest.mark.parametrize("is_optional", [False, True])
+def test_borrowed_pool_is_untouched(consul, tmp_path, lose_during_the_first_job, is_optional):
+    def use(pool):
+        futures = [pool.submit(job, tmp_path, number) for number in range(5)]
+        lose_during_the_first_job(lock)
+        concurrent.futures.wait(futures)
+
+    with ThreadPoolExecutor(1) as shared, pytest.raises(LockLost), consul.client.lock("job") as lock:
+        if is_optional:
+            with nullcontext(shared) if shared else ThreadPoolExecutor() as pool:
+                use(pool)
+        else:
+            with nullcontext(shared) as pool:
+                use(pool)
+    assert len(list(tmp_path.glob("started-*"))) == 5
+
+
+def test_pool_of_a_clean_up_runs_all_its_jobs(consul):
+    done = []
+
+    def undo_all():
+        with concurrent.futures.ThreadPoolExecutor(1) as pool:
+            for _ in range(10):
+                pool.submit(lambda: done.append(time.sleep(0.01)))
+
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        try:
+            lose(lock)
+            work()
+        except BaseException:
+            undo_all()
+            raise
+        finally:
+            undo_all()
+    assert len(done) == 20
 
 
 # --- clean-ups that fail ---------------------------------------------------------------------------------------------
