@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 BUNDLES = (
@@ -29,11 +29,26 @@ def trust_machine_cas(context: ssl.SSLContext) -> None:
     """Make `context` trust Python's own CAs and the machine's."""
     context.load_default_certs()
     loaded = set(context.get_ca_certs(binary_form=True))
-    for pem in dict.fromkeys(pem for path in _machine_files() for pem in _certificates_in(path)):
+    for pem in _certificates(_machine_files()):
         with suppress(ssl.SSLError, ValueError):  # as in Go, a damaged certificate is skipped
             # Most are in Python's list too, and parsing is the slow part.
             if (der := ssl.PEM_cert_to_DER_cert(pem)) not in loaded:
                 context.load_verify_locations(cadata=der)
+
+
+def trusted_bundle() -> str:
+    """Return the same certificates as one text. A context lists only CAs, and a server's own may be trusted too."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    texts = []
+    for pem in _certificates([ssl.get_default_verify_paths().cafile or "", *_machine_files()]):
+        with suppress(ssl.SSLError, ValueError):  # one damaged certificate would make the whole text unusable
+            context.load_verify_locations(cadata=pem)
+            texts.append(f"{pem}\n")
+    return "".join(texts)
+
+
+def _certificates(paths: Iterable[str]) -> Iterable[str]:
+    return dict.fromkeys(pem for path in paths for pem in _certificates_in(path))
 
 
 def _machine_files() -> Iterator[str]:

@@ -61,17 +61,20 @@ def test_ec2_listing_handles_paging_throttling_and_expiring_credentials():
 
 
 def test_environment_parsing_matches_go(tmp_path):
-    pem = Authority(make_key=p256_key).pem.strip()
+    authority = Authority(make_key=p256_key)
+    pem, server_pem = authority.pem.strip(), authority.sign("store.test")[0].strip()
+    (tmp_path / "store.pem").write_text(server_pem)
     (tmp_path / "cas").mkdir()
     (tmp_path / "cas/company.crt").write_text(pem)
     variables = {"AWS_PROFILE": "", "AWS_ACCESS_KEY": "KEY", "AWS_SECRET_KEY": "s", "SSL_CERT_DIR": "cas"}
+    variables |= {"SSL_CERT_FILE": "store.pem", "REQUESTS_CA_BUNDLE": ""}
     program = (
         "from pyconsul_agent.env.aws.lookup import go_compatible_session; session = go_compatible_session();"
         "print(session.get_credentials().access_key, open(session.get_config_variable('ca_bundle')).read())"
     )
     environ = {**aws_environment("http://127.0.0.1:1"), **variables, "PYTHONPATH": str(Path(__file__).parents[2])}
     output = subprocess.check_output([sys.executable, "-c", program], env=environ, cwd=tmp_path, text=True)
-    assert output.startswith("KEY ") and pem in output
+    assert output.startswith("KEY ") and pem in output and server_pem in output
 
 
 def test_ecs_tasks_are_described_in_batches_in_own_region():

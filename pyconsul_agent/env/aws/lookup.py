@@ -23,7 +23,7 @@ import botocore.session
 from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
 
-from pyconsul_agent.env.machine_cas import trust_machine_cas
+from pyconsul_agent.env.machine_cas import trusted_bundle
 
 REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
@@ -58,13 +58,11 @@ def _ca_bundle() -> str | None:
     """Return the path of a file with all trusted CAs, or None for botocore's own. botocore accepts only a path."""
     if sys.platform != "linux":
         return ssl.get_default_verify_paths().cafile
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    trust_machine_cas(context)
-    certificates = context.get_ca_certs(binary_form=True)
+    certificates = trusted_bundle()
     # The file has no name, because this process may be killed before it cleans up. With a read-only root, a container
     # can still write to /dev/shm. Some builds of Python lack `os.memfd_create`.
     with tempfile.TemporaryFile("w", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as file:  # noqa: S108
-        file.writelines(map(ssl.DER_cert_to_PEM_cert, certificates))
+        file.write(certificates)
         descriptor = os.dup(file.fileno())
     return f"/proc/self/fd/{descriptor}" if certificates else None
 
