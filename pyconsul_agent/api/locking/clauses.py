@@ -151,12 +151,11 @@ def managed_names(code: CodeType, offset: int, after_offset: int) -> list[tuple[
         copy_position = max(at for at in range(position) if instructions[at].opname == "COPY")
         source, copy = instructions[copy_position - 1 : copy_position + 1]
         target = instructions[position]
-        if source.opname.startswith(_NAME_LOADS) or source.opname == "STORE_FAST_LOAD_FAST":
-            if source.positions == copy.positions or source.opname == "STORE_FAST_LOAD_FAST":
-                names.append((_variables(source)[-1], []))
-        elif source.opname.startswith("CALL") and source.positions == copy.positions and target.opname in _NAME_STORES:
-            if callee := _callee(instructions[:copy_position]):
-                names.append((_variables(target)[0], callee))
+        is_whole = source.positions == copy.positions  # unlike one branch of a conditional expression
+        if (is_whole and source.opname.startswith(_NAME_LOADS)) or source.opname == "STORE_FAST_LOAD_FAST":
+            names.append((_variables(source)[-1], []))
+        elif is_whole and target.opname in _NAME_STORES and (callee := _callee(instructions[:copy_position])):
+            names.append((_variables(target)[0], callee))
     return names
 
 
@@ -166,6 +165,8 @@ def _callee(instructions: list[dis.Instruction]) -> list[str]:
     def start(item: dis.Instruction) -> object:
         return item.positions and (item.positions.lineno, item.positions.col_offset)
 
+    if not instructions[-1].opname.startswith("CALL"):
+        return []
     loads = (item for item in instructions if item.opname.startswith((*_NAME_LOADS, "LOAD_ATTR")))
     return [_variables(item)[0] for item in loads if start(item) == start(instructions[-1])]
 
