@@ -116,3 +116,15 @@ def own_signals():
 def test_interrupted_child_counts_as_failed(consul, flags, program, code):
     assert command_line(str(consul.http), "lock", *flags, "job", program, PATH=os.environ["PATH"])[0] == code
     assert consul.kv.keys() == []
+
+
+@pytest.mark.gate
+def test_program_that_ends_well_on_sigterm_is_not_hidden_by_its_shell(consul, tmp_path):
+    program = tmp_path / "job"
+    program.write_text("#!/bin/sh\ntrap 'exit 0' TERM; echo started; while :; do :; done\n")
+    program.chmod(0o755)
+    words = [sys.executable, "-m", "pyconsul_agent", "lock", f"-http-addr={consul.http}", "job", program, "--daily"]
+    with subprocess.Popen(words, cwd=ROOT, env={**os.environ, "SHELL": "/bin/sh"}, stdout=subprocess.PIPE) as command:
+        assert command.stdout.readline() == b"started\n"
+        command.terminate()
+        assert command.wait(PATIENCE_S) == 0
