@@ -97,7 +97,7 @@ def test_terminating_gateway_serves_only_authorized_services():
         async with open_subscription(site, api, proxy="egress", token=await api.token(rules)) as stream:
             listener = stream.held["default:0.0.0.0:8443"]
             assert ("db.default" in listener, "/svc/job" in listener, "bank.default" in listener) == (True, True, False)
-        assert sum("leaf certificate of bank" in line for line in site.log) == 1
+        assert sum("leaf certificate of bank" in line and "[WARN]" in line for line in site.log) == 1
 
     simulate(scenario)
 
