@@ -101,6 +101,10 @@ def test_consul_goes_on_from_the_returned_data_and_can_switch_again(machine, bac
     machine.ok(f"consul kv put -acquire -session={session} color red")
     entry = get(machine, "kv/color")
     machine.write("/etc/consul.d/log.hcl", f'raft_logstore {{ backend = "{backend}" }}')
+    if backend == "wal":  # with a configured ID, the data directory has no such file
+        node_id = machine.ok("cat /opt/consul/node-id && rm /opt/consul/node-id")
+        machine.write("/etc/consul.d/id.hcl", f'node_id = "{node_id}"')
+        machine.ok(f"{GO_BACK} && {SWITCH}")
     machine.ok("systemctl disable consul" + (" --now" if backend == "wal" else ""))
     machine.ok(GO_BACK)
     assert running_release(machine) is None and get(machine, "kv/color") == entry
@@ -133,7 +137,10 @@ def test_unit_decides_about_sandbox_wrapper_and_restarts(machine):
     )
     machine.ok(f'python3 -c "{capability}"')
     machine.write("/etc/consul.d/dns.hcl", "ports { dns = 53 }")
-    restart_with(machine, "Type=simple\nProtectSystem=strict\nReadWritePaths=/opt/consul\nProtectHome=yes")
+    machine.ok("systemctl stop consul")  # the next KillMode would leave the wrapper's agent running
+    restart_with(
+        machine, "Type=simple\nProtectSystem=strict\nReadWritePaths=/opt/consul\nProtectHome=yes\nPrivateTmp=yes"
+    )
     assert "planned restart" not in machine.ok(SWITCH)
     assert machine.ok("ss -Hlun src 127.0.0.1:53")
     pid = main_pid(machine)

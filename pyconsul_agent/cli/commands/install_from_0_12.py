@@ -10,6 +10,7 @@ from __future__ import annotations
 import grp
 import os
 import pwd
+import re
 import shutil
 from contextlib import suppress
 from itertools import takewhile
@@ -17,7 +18,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli import agent_process, consul_package, consul_unit, switched, systemd
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import install, install_in_unit, install_switch, migrate
+from pyconsul_agent.cli.commands import install, install_from_consul, install_in_unit, install_switch, migrate
 from pyconsul_agent.cli.commands.install_outcome import report
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 
@@ -33,6 +34,8 @@ MOVED_PREFIX = "zz-pyconsul-"
 
 def run(context: Context) -> int:
     """Move this machine to today's form, or finish that. Raises Failure."""
+    if switched.read() is None and agent_process.find_in(UNIT):
+        return _start_over(context)
     try:
         with fail_on_error(install_in_unit.UNCHANGED, Failure, OSError):
             release = install_in_unit.own_release()
@@ -58,12 +61,26 @@ def run(context: Context) -> int:
     return report(context, options, outcome, has_created_cluster=False)
 
 
+def _start_over(context: Context) -> int:
+    """Delete what 0.12.0 has prepared for a switch that left Consul running, and switch in today's way."""
+    if context.on("dry-run"):
+        context.print_line(f"Would delete {systemd.UNIT}, which has not replaced Consul, and then check the switch.")
+        return 0
+    for path in consul_package.diverted_paths():
+        consul_package.end_diversion(path)
+    systemd.UNIT_FILE.unlink(missing_ok=True)
+    _remove_remains()
+    return install_from_consul.run(context, None)
+
+
 def _check(context: Context, release: Path) -> None:
     """Raise Failure if the agent would not run in Consul's unit, or would lose a setting there."""
     agent = agent_process.find_in(systemd.UNIT)
     if agent is None:
         raise Failure(f"{systemd.UNIT} is not running: start it, so that its settings can be tried")
     install_in_unit.try_unit(agent, release)  # it has inherited the sandbox of Consul's unit
+    if not os.path.isfile(program := _consuls_program()):
+        raise Failure(f"Consul's {program or 'unit'} is gone: put it back, without starting it")
     if _own_files() and _consuls_config_dir() is None:
         raise Failure(f"Consul has no -config-dir for the files in {install.CONFIG_DIR}: merge them into its own")
     drop_ins = [str(path) for path in systemd.CONSUL_DROP_IN.parent.glob("*.conf") if path != systemd.CONSUL_DROP_IN]
@@ -102,6 +119,8 @@ def _describe(context: Context) -> switched.Machine:
     settings, restart_problem = consul_unit.plan_restarts(UNIT, is_main_process=True)
     install_in_unit.print_restart_notice(context, UNIT, restart_problem)
     settings.append(install_in_unit.CAPABILITY_SETTING)  # the agent has had it, and its configuration may rely on it
+    if (unit := systemd.installed_unit()) and unit.docker_group:
+        settings.append(f"SupplementaryGroups={unit.docker_group}")
     if (install.CONFIG_DIR / VERSION_FILE).exists():
         settings.append(install_in_unit.OLD_VERSION_SETTING)
     program = install_in_unit.next_program(UNIT)
@@ -109,9 +128,9 @@ def _describe(context: Context) -> switched.Machine:
         raise Failure(
             f"Error: the agent keeps running, but {UNIT} or its program is gone: install Consul, and try again"
         )
-    return switched.Machine(
-        unit=UNIT, program=program, data_dir=str(install.DATA_DIR.resolve()), settings=tuple(settings)
-    )
+    data_dir = str(install.DATA_DIR.resolve())
+    node_id = install_switch.load_options(context, _flags()).node_id
+    return switched.Machine(unit=UNIT, program=program, data_dir=data_dir, settings=tuple(settings), node_id=node_id)
 
 
 def _restore_user() -> None:
@@ -171,6 +190,15 @@ def _move(source: Path, target: Path) -> None:
         return
     os.chown(target, -1, install.CONFIG_DIR.stat().st_gid)
     target.chmod(0o640)
+
+
+def _consuls_program() -> str:
+    """Return the program of the unit that the placeholder hides, or "" if there is no such unit."""
+    units = (_kept(_unit_path()), *(Path(prefix, "lib/systemd/system", UNIT) for prefix in ("/usr/local", "/usr", "/")))
+    paths = [*[path for path in units if path.is_file()][:1], *sorted(_kept(_drop_in_dir()).glob("*.conf"))]
+    text = "\n".join(path.read_text(errors="replace") for path in paths if path.name != "pyconsul.conf")
+    programs = re.findall(r"(?m)^\s*ExecStart\s*=[\s\\]*[-+!:@\"]*([^\s\"]*consul)\b", text)
+    return (shutil.which(programs[-1]) or programs[-1]) if programs else ""
 
 
 def _flags() -> tuple[str, ...]:

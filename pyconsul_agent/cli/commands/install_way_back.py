@@ -88,7 +88,7 @@ def _check(context: Context, machine: switched.Machine, agent: AgentProcess | No
             return machine
         options = install_in_unit.read_options(context, agent)
         _require_valid_for_consul(program, agent)
-    machine = dataclasses.replace(machine, step="switched", servers=())
+    machine = dataclasses.replace(machine, node_id=options.node_id, step="switched", servers=())
     if not options.server:
         return machine
     try:
@@ -175,6 +175,8 @@ def _require_storable(context: Context, program: Path, store: Store) -> None:
 def _stop_and_prepare(context: Context, machine: switched.Machine, agent: AgentProcess | None) -> switched.Machine:
     """Stop the agent, and write the Raft directory for Consul. If that fails, the agent starts again."""
     was_wanted = systemd.state(machine.unit).is_wanted or consul_unit.is_held(machine.unit)
+    # A client may have a Raft directory from its time as a server.
+    is_client = agent is not None and not install_in_unit.read_options(context, agent).server
     try:
         consul_package.release_package()  # it needs the lock of dpkg, which another program may have
         consul_unit.block(machine.unit)
@@ -182,7 +184,7 @@ def _stop_and_prepare(context: Context, machine: switched.Machine, agent: AgentP
         if agent and machine.step == "leaving":
             _leave(context, agent)
         consul_unit.end(machine.unit)
-        if Path(machine.data_dir, "raft").exists():
+        if Path(machine.data_dir, "raft").exists() and not is_client:
             with fail_on_error(UNCHANGED, ConsulError):
                 _prepare_data(context, machine, is_checked=agent is not None)
     except Failure, OSError, KeyboardInterrupt:
@@ -211,7 +213,7 @@ def _prepare_data(context: Context, machine: switched.Machine, *, is_checked: bo
     with become_directory_owner(raft):
         log, is_complete = _read_log(context, raft)
     servers = log.configuration.servers or ()
-    node_id = Path(machine.data_dir, "node-id").read_text().strip().lower()
+    node_id = (machine.node_id or Path(machine.data_dir, "node-id").read_text()).strip().lower()
     is_member = any(server.id == node_id for server in servers)
     if is_member and len(servers) == 1 and is_complete:
         store = Store()

@@ -212,3 +212,9 @@ def test_unit_that_forbids_unix_sockets_does_not_stop_the_agent(monkeypatch):
     monkeypatch.setattr(socket, "socket", refuse)
     SystemdNotifier({"NOTIFY_SOCKET": "/run/systemd/notify"}).ready()
     assert attempts == [socket.AF_UNIX]
+
+
+def test_record_of_a_later_release_is_read(machine):
+    switched.save(machine)
+    switched.RECORD_FILE.write_text(switched.RECORD_FILE.read_text().replace("{", '{"later": 1,', 1))
+    assert switched.read() == machine
