@@ -233,6 +233,10 @@ test("keeping my change of one source or route keeps their changes of the others
     ],
   ])
     assert.deepEqual(merged([a, b, c], mine, theirs), both);
+  assert.deepEqual(merged([a], [a, x], [a, x, y]), [a, x, y]);
+  const redirected = { ...b, Destination: { Service: "archive" } };
+  assert.deepEqual(merged([a, b], [a, redirected], [a, y]), [a, redirected]);
+  assert.deepEqual(merged(["dc1", "dc2"], ["dc1"], ["dc2"]), ["dc1"]);
 });
 
 guarded("Back shows a restored edit, although the form was left at its end", async (page) => {

@@ -35,23 +35,27 @@ export function merged(base, mine, theirs) {
     return Object.fromEntries(names.map((name) => [name, merged(base?.[name], mine[name], theirs?.[name])]));
   }
   if ([base, mine, theirs].every(areNamed)) return mergedByName(base, mine, theirs);
-  return [base, mine, theirs].every(Array.isArray) && !isEqual(mine, theirs) ? mergedByPlace(base, mine, theirs) : mine;
+  // Lists of texts are not merged: two removals could leave an empty one, which often means "all".
+  const areObjects = (/** @type {unknown} */ list) => Array.isArray(list) && list.every(isObject);
+  return [base, mine, theirs].every(areObjects) ? mergedByPlace(base, mine, theirs) : mine;
 }
 
 /**
- * Merges lists whose items have no names, such as routes. If it is unclear which items correspond, `mine` wins.
+ * Merges lists whose items have no names, such as routes. Each item stays whole, and `mine` wins where changes overlap.
  * @param {any[]} base @param {any[]} mine @param {any[]} theirs
  */
 function mergedByPlace(base, mine, theirs) {
   const isInPlace = (/** @type {any[]} */ list) =>
     list.length === base.length &&
     list.every((item, at) => isEqual(item, base[at]) || !base.some((other) => isEqual(item, other)));
-  if (isInPlace(mine) && isInPlace(theirs)) return base.map((item, at) => merged(item, mine[at], theirs[at]));
+  if (isInPlace(mine) && isInPlace(theirs))
+    return base.map((item, at) => (isEqual(item, mine[at]) ? theirs[at] : mine[at]));
   const [one, other] = [theirs, mine].map((list) => changedPart(base, list));
   const [first, second] = one.end <= other.start ? [one, other] : [other, one];
   if (first.end > second.start) return mine;
+  const added = second.items.filter((item) => !first.items.some((earlier) => isEqual(item, earlier)));
   const between = base.slice(first.end, second.start);
-  return [...base.slice(0, first.start), ...first.items, ...between, ...second.items, ...base.slice(second.end)];
+  return [...base.slice(0, first.start), ...first.items, ...between, ...added, ...base.slice(second.end)];
 }
 
 /** The range of `base` that `list` replaces, and the items that it has there. @param {any[]} base @param {any[]} list */
