@@ -147,7 +147,7 @@ guarded("a policy lists the roles that use it", async (page) => {
 });
 
 browse(
-  "a login in another tab, by link or by secret, leaves an edit as it is",
+  "a login in another tab, by link or by secret, leaves an edit as it is until Log out",
   async (page, context) => {
     const admin = readFileSync(`${ENROLLED_DATA}/admin.token`, "utf8").trim();
     await visit(page, "kv", enrolled);
@@ -157,9 +157,12 @@ browse(
     const other = await context.newPage();
     await followLink(other);
     assert.equal(await other.evaluate(() => localStorage.getItem("consul:token")), admin);
-    await button(other, "Log out").click();
+    await other.evaluate(() => localStorage.setItem("consul:token", sessionStorage.getItem("consul:token")));
     await until(async () => (await tabToken(page)) === admin, "the tab has its own copy");
     assert.equal(await page.getByLabel("Description").inputValue(), "unsaved");
+    await button(other, "Log out").click();
+    await button(page.locator(".who"), "Log in").waitFor();
+    assert.equal(await tabToken(page), null);
   },
   {},
 );
