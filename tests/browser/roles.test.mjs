@@ -141,7 +141,7 @@ guarded("a primary that left is named first, since it left, although a replica l
   await manage("catalog/deregister", "PUT", { Node: "ledger3" });
   for (const path of ["services/ledger/instances", "overview"]) {
     await visit(page, path, secured);
-    const line = lineOf(page, "held the role last");
+    const line = lineOf(page, "held the role last").last();
     await line.locator(`.since time[datetime="${new Date(Time).toISOString()}"]`).waitFor();
     assert.match(await line.locator(".output").first().innerText(), /^ledger1-primary on ledger1/);
   }

@@ -12,7 +12,7 @@ import { healthColumns } from "./health-columns.js";
 import { copyable } from "./copy.js";
 import { confirmed } from "./dialog.js";
 import { maintenanceButton, strandedView } from "./maintenance.js";
-import { attempt, notice } from "./notice.js";
+import { attempt, notice, withProgress } from "./notice.js";
 import { unknownMark, unknownWord } from "./runs.js";
 import { tagLinks } from "./tags.js";
 
@@ -115,7 +115,7 @@ async function forget(instance, owner) {
         null,
         `${Node.Node} will no longer offer ${Service.Service}: clients stop finding it. The process itself keeps running.`,
       ),
-      strandedView(await lastInstancesOf({ node: Node.Node, service: Service.ID })),
+      strandedView(await withProgress(lastInstancesOf({ node: Node.Node, service: Service.ID }))),
       hasAgent(owner) && h("p", null, `If the agent on ${Node.Node} is not running, only the catalog is changed.`),
     ],
     action: "Deregister",
