@@ -5,6 +5,7 @@ import concurrent.futures
 import functools
 import threading
 import time
+import weakref
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import ExitStack, nullcontext
 
@@ -230,6 +231,21 @@ def test_pool_of_a_clean_up_runs_all_its_jobs(consul):
         finally:
             undo_all()
     assert len(done) == 20
+
+
+def test_finalizer_runs_to_its_end(consul):
+    steps = []
+
+    def close():
+        lose(lock)
+        for _ in range(20):
+            time.sleep(0.005)
+        steps.append("closed")
+
+    with pytest.raises(LockLost), consul.client.lock("job") as lock:
+        weakref.finalize(threading.Event(), close)
+        work()
+    assert steps == ["closed"]
 
 
 # --- clean-ups that fail ---------------------------------------------------------------------------------------------
