@@ -101,6 +101,7 @@ ON_PURPOSE = {
     "denied-kv-get-recurse": "we warn that ACLs may hide keys",
     "exec-nomatch": "we fail if no node has run the command",
     "kv-put-base64-bad": "we write no empty value for data that cannot be decoded",
+    "leave-server": "we refuse a leave after which the other voters have no quorum",
     "lock-exit-code": "we pass the program's failure on by default",
     "lock-interrupt": "we pass the program's failure on by default",
     "members-detailed": "we show our release as a tag",
