@@ -11,6 +11,7 @@ import socket
 import sys
 import threading
 import time
+import urllib.error
 import urllib.request
 
 PAUSE_S = 0.2
@@ -73,6 +74,8 @@ def repeat(kind, action):
         line = {"kind": kind, "began": time.time(), "result": None, "error": ""}
         try:
             line["result"] = action()
+        except urllib.error.HTTPError as error:
+            line["error"] = f"{error.code} {error.read()}"
         except OSError as error:
             line["error"] = repr(error)
         sys.stdout.write(json.dumps({**line, "ended": time.time()}) + "\n")
