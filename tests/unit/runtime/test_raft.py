@@ -720,6 +720,35 @@ def test_rejected_snapshot_install_returns_fsm_error():
     simulate(scenario, count=3)
 
 
+@pytest.mark.parametrize(("is_consul", "least_s", "most_s"), [(True, 0.4, 0.9), (False, 0, 0.1)])
+def test_only_the_response_to_consuls_handover_is_held_back(is_consul, least_s, most_s):
+    async def scenario(cluster):
+        leader = await cluster.boot()
+        follower = next(m for m in cluster.alive() if m is not leader)
+        await until(lambda: follower.disk.hard_state.log_id)
+        await cluster.level()
+        request = TimeoutNowRequest(protocol_version=3, log_id=None if is_consul else follower.disk.hard_state.log_id)
+
+        async def hand_over(node):
+            reader, writer = await open_stream(leader.net, f"10.0.0.{follower.number}", 8300)
+            asked_at = asyncio.get_running_loop().time()
+            writer.write(b"\x01" + encode_request(request))
+            decoder = ReplyDecoder()
+            while (answer := decoder.next(TimeoutNowRequest)) is None:
+                decoder.feed(await reader.read(1000))
+            waited_s = asyncio.get_running_loop().time() - asked_at
+            writer.close()
+            await writer.wait_closed()
+            return answer[0], waited_s
+
+        error, waited_s = await leader.do(hand_over)
+        assert error == ""
+        assert least_s <= waited_s < most_s
+        await until(lambda: follower.node.is_leader)
+
+    simulate(scenario, count=3)
+
+
 def test_last_survivor_resumes_after_recovery():
     async def at_once(work):
         return work()
