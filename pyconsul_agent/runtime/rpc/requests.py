@@ -88,6 +88,7 @@ class RequestProcessor:
                     try:
                         header, body = await self._read_request(messages, read, upload)
                     except UploadsOverloaded as error:
+                        upload.resize(0)  # before the write, or all that grow in the same turn would be refused too
                         if messages.header is not None:
                             await write(netrpc.encode_error(messages.header, str(error), error.error_code))
                         raise
