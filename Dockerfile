@@ -59,8 +59,7 @@ RUN PYTHONDONTWRITEBYTECODE= /opt/pyconsul/bin/python3 -c 'import concurrent.fut
 encodings.ascii, encodings.idna, http.client, shutil, \
 pyconsul_agent.cli.container.main, pyconsul_agent.app.process, pyconsul_agent.server.node, pyconsul_agent.server.membership.recovery, \
 re2, pyconsul_agent.interfaces.ipc.server, pyconsul_agent.cli.main, pyconsul_agent.cli.commands.agent, pyconsul_agent.cli.commands.healthcheck'
-ENV PYCONSUL_PRELOAD=0 \
-    PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox \
+ENV PATH=/opt/pyconsul/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/opt/busybox \
     PYTHONUNBUFFERED=1 SHELL=/bin/bash PYCONSUL_ADDRESS_FILE=/dev/shm/pyconsul-http
 EXPOSE 8300 8301 8301/udp 8302 8302/udp 8500
 # Keep agents that register containers as services from registering other agents.

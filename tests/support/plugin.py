@@ -47,7 +47,6 @@ def pytest_configure() -> None:
         os.environ[name] = os.path.abspath(executable)  # agents run in folders of their own
     for name in [name for name in os.environ if name.startswith("CONSUL_") and name not in programs.CONSULS.values()]:
         del os.environ[name]
-    os.environ["PYCONSUL_PRELOAD"] = "0"  # it costs each agent process up to a second; test_preload.py turns it on
 
 
 @pytest.hookimpl(wrapper=True)

@@ -13,6 +13,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.pinned_files import pin_program
 from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.primitives.hostport import split
@@ -31,6 +32,7 @@ def become_directory_owner(path: str) -> Iterator[None]:
     if os.geteuid() != 0 or dir_stat.st_uid == 0:
         yield
         return
+    pin_program()  # the owner may be unable to read the modules that are first used below
     group = os.getegid()
     os.setegid(dir_stat.st_gid)
     os.seteuid(dir_stat.st_uid)
