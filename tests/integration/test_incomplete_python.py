@@ -30,5 +30,13 @@ def test_server_is_refused_before_it_writes_anything(tmp_path, module, command):
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.parametrize("module", ["cryptography", "dnslib", "h2", "jwt", "msgspec"])
+def test_agent_names_a_missing_library_before_it_writes_anything(tmp_path, module):
+    done = run_without(module, ["agent", "-config-file"], tmp_path, is_server=True)
+    assert done.returncode == 1
+    assert done.stderr.startswith(f"Error: this command needs {module}, which is not installed")
+    assert not (tmp_path / "data").exists()
+
+
 def test_client_needs_no_sqlite(tmp_path):
     assert run_without("_sqlite3", ["validate"], tmp_path, is_server=False).returncode == 0
