@@ -34,17 +34,13 @@ SECRET_FIELDS = frozenset(
 
 
 class Field(msgspec.Struct, frozen=True):
-    """A field declaration.
-
-    `type` is its annotation as a string, and `default` is `msgspec.NODEFAULT` if it has none.
-    """
+    """A field declaration. `default` is `msgspec.NODEFAULT` if it has none. `get_type_hints` has its type."""
 
     default: Any
     default_factory: Callable[[], Any] | None = None
     repr: bool = True
     metadata: Mapping[str, Any] = {}
     name: str = ""
-    type: Any = ""
 
 
 def field(
@@ -83,9 +79,9 @@ class _RecordType(msgspec.StructMeta):
                 continue
             default = body.get(key, msgspec.NODEFAULT)
             if not isinstance(default, Field):
-                declared_fields[key] = Field(default, name=key, type=hint)
+                declared_fields[key] = Field(default, name=key)
                 continue
-            declared_fields[key] = replace(default, name=key, type=hint)
+            declared_fields[key] = replace(default, name=key)
             if default.default_factory is None:
                 body[key] = msgspec.field(default=default.default, name=default.metadata.get("wire"))
             else:
