@@ -12,10 +12,9 @@ import asyncio
 from asyncio import CancelledError, _enter_task, _leave_task, _register_task, current_task
 from collections.abc import Coroutine, Generator
 from contextvars import Context, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from pyconsul_agent.aio.senders import Sender
+lazy from pyconsul_agent.aio.senders import Sender
 
 Work = Coroutine[Any, Any, None]
 

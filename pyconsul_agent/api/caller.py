@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import cached_property
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pyconsul_agent.api.calls import Call, Query, encode_body, request_target
 from pyconsul_agent.api.endpoints.hidden_results import HiddenResults
@@ -19,9 +19,8 @@ from pyconsul_agent.api.endpoints.peer_reads import NODES, SERVICE_NAMES, peer_r
 from pyconsul_agent.api.errors import TokenNotFound, error_for_response
 from pyconsul_agent.api.transport import NOT_FOUND, BlockingTransport, Reply, Transport
 from pyconsul_agent.env import boot_clock
-
-if TYPE_CHECKING:
-    from pyconsul_agent.api.connection import Connection
+lazy from pyconsul_agent.aio.timeouts import sleep
+lazy from pyconsul_agent.api.connection import Connection
 
 
 class Caller:
@@ -56,8 +55,6 @@ class Caller:
         return await self.send(call.method, target, call.body, timeout_s, **_drop_none(token=call.token))
 
     async def pause(self, seconds: float) -> None:
-        from pyconsul_agent.aio.timeouts import sleep  # synchronous programs should not import asyncio
-
         await sleep(seconds)
 
     def now(self) -> float:

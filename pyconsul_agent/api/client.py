@@ -56,7 +56,7 @@ from pyconsul_agent.api.rows import first_item_parser
 from pyconsul_agent.api.serving.registration import BlockingRegistration, Registration
 from pyconsul_agent.api.watching import Watch, wait_text
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # an extra may be missing
     from pydantic import BaseModel
 
 
@@ -161,7 +161,7 @@ class Calls(Group[M]):
         )
 
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # these are stubs
     from pyconsul_agent.api.signatures.awaited import AwaitedCalls, AwaitedKV
     from pyconsul_agent.api.signatures.blocking import BlockingCalls
 else:

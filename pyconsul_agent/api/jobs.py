@@ -6,14 +6,11 @@ import contextvars
 import inspect
 import threading
 from collections.abc import Callable, Coroutine, Iterator
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import asyncio
 
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller
 from pyconsul_agent.api.log import LOG
-
-if TYPE_CHECKING:
-    import asyncio
-
 
 SLOW_CALLBACK_S = 10.0
 
@@ -26,9 +23,7 @@ class Job:
         if isinstance(caller, BlockingCaller):
             self._runner = BackgroundThread(name, caller, work)
         else:
-            from asyncio import create_task  # synchronous programs should not import asyncio
-
-            self._runner = create_task(work(caller), name=name, context=contextvars.Context())
+            self._runner = asyncio.create_task(work(caller), name=name, context=contextvars.Context())
 
     def stop(self) -> None:
         """Cancel the task, or stop the thread at its next request or pause."""
@@ -42,9 +37,7 @@ class Job:
         if isinstance(self._runner, BackgroundThread):
             self._runner.join(thread_s)
         else:
-            from asyncio import wait
-
-            await wait([self._runner])
+            await asyncio.wait([self._runner])
             error = None if self._runner.cancelled() else self._runner.exception()
             if isinstance(error, Exception):  # the event loop has already raised a SystemExit
                 LOG.error("%s failed", self._runner.get_name(), exc_info=error)
@@ -101,9 +94,7 @@ def _should_propagate(caller: Caller, error: BaseException) -> bool:
     """
     if isinstance(caller, BlockingCaller) or isinstance(error, Exception):
         return False
-    from asyncio import CancelledError, current_task
-
-    if isinstance(error, CancelledError) and (task := current_task()) is not None:
+    if isinstance(error, asyncio.CancelledError) and (task := asyncio.current_task()) is not None:
         return task.cancelling() > 0
     return True
 

@@ -20,7 +20,7 @@ from pyconsul_agent.api.shielding import shielded
 from pyconsul_agent.api.watching import Watch
 from pyconsul_agent.errors import ConfigError, ConsulError
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # an extra may be missing
     from pydantic import BaseModel
 
 S = TypeVar("S", bound="BaseModel")
@@ -49,7 +49,7 @@ class _LiveSettingsBase(Generic[S]):  # noqa: UP046 - `get_type_hints` cannot se
         local_copy: str | os.PathLike[str] | None,
         on_change: Callable[[S], object] | None,
     ) -> None:
-        from pyconsul_agent.api.for_settings import SettingsKeys  # it needs pydantic
+        from pyconsul_agent.api.for_settings import SettingsKeys  # noqa: PLC0415 - an extra
 
         self._caller = caller
         self._keys = SettingsKeys(model, prefix)

@@ -6,6 +6,7 @@ import os
 from collections.abc import Callable, Mapping, Sequence
 
 from pyconsul_agent.errors import ConfigError
+lazy from pyconsul_agent.api.log import LOG
 
 FILE_BYTES_MAX = 4 * 1024 * 1024
 """The maximum number of bytes of a file that are compared to detect a change."""
@@ -36,8 +37,6 @@ class ReloadingValue[T]:
             try:
                 self._value = self._load(self._variables)
             except ConfigError as error:
-                from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
-
                 LOG.warning("cannot reload the credentials for Consul, so the previous ones stay in use: %s", error)
             self._files_fingerprint = version
         return self._value

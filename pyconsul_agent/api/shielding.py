@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
+lazy import asyncio
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.calls import Call
@@ -24,8 +25,6 @@ async def shielded[T](caller: Caller, work: Coroutine[Any, Any, T], patience_s: 
     """
     if isinstance(caller, BlockingCaller):
         return await work
-    import asyncio  # synchronous programs should not import asyncio
-
     loop = asyncio.get_running_loop()
     task = loop.create_task(work)
     cancellation = None

@@ -9,6 +9,7 @@ from pyconsul_agent.api.calls import Call
 from pyconsul_agent.api.errors import RequestFailed, RequestTimeout, is_passing
 from pyconsul_agent.api.transport import CONNECT_TIMEOUT_S, JITTER
 from pyconsul_agent.primitives.backoff import backoff_s
+lazy from pyconsul_agent.api.log import LOG
 
 WAIT_S = 60.0
 FAILOVER_WAIT_S = 10.0
@@ -67,8 +68,6 @@ class Watch[T]:
                     raise
                 self.failure = error
                 if not failures:
-                    from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
-
                     LOG.warning("the watch of %s is waiting for Consul: %s", call.path, error)
                 index = 0
                 pause_s = backoff_s(failures, PAUSE_S, PAUSE_S_MAX)

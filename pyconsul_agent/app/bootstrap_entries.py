@@ -8,6 +8,7 @@ from typing import Any
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.structs.config_kinds import ConfigEntry
+lazy from pyconsul_agent.server.leader.entries import prepare_entry
 
 CONFIG_KEY = "config_entries.bootstrap"
 
@@ -22,8 +23,6 @@ def bootstrap_entries(section: Mapping[str, Any]) -> tuple[ConfigEntry, ...]:
     rows = raw_entries if isinstance(raw_entries, list | tuple) else [raw_entries]
     if not rows:
         return ()
-    from pyconsul_agent.server.leader.entries import prepare_entry
-
     entries = []
     for position, row in enumerate(rows):
         try:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.aio.log import Log
@@ -35,15 +34,15 @@ from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.tls import issuing
 from pyconsul_agent.tls.contexts import AgentTLS, IssuedCertificate
 from pyconsul_agent.tls.pem import certificates
-
-if TYPE_CHECKING:
-    from pyconsul_agent.app.factories import Node
-    from pyconsul_agent.ops.cluster.backup.backups import Backups
-    from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
-    from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
-    from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
-    from pyconsul_agent.server.core import Core
-    from pyconsul_agent.server.protocols import RemoteCaller
+lazy from pyconsul_agent.app.factories import Node
+lazy from pyconsul_agent.ops.cluster.backup.backups import Backups
+lazy from pyconsul_agent.ops.cluster.backup.factory import make_backups
+lazy from pyconsul_agent.ops.cluster.backup.series import EnrolledSeries
+lazy from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
+lazy from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
+lazy from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
+lazy from pyconsul_agent.server.core import Core
+lazy from pyconsul_agent.server.protocols import RemoteCaller
 
 CA_COPY_RETRY_S = 5.0
 STORED_POLL_S = 0.5
@@ -108,11 +107,6 @@ class Enrollment:
 
     def service(self, core: Core, remote: RemoteCaller, is_ready: Callable[[], bool]) -> EnrollmentService:
         """Create the server's side of enrollment, which clients do not import."""
-        from pyconsul_agent.ops.cluster.backup.factory import make_backups
-        from pyconsul_agent.ops.cluster.backup.series import EnrolledSeries
-        from pyconsul_agent.ops.cluster.enrollment.server.service import EnrollmentService
-        from pyconsul_agent.ops.cluster.recovery.service import RecoveryService
-
         series = EnrolledSeries(core, self._identity_store)
         self._backups = make_backups(self._options, core, series)
         self._service = EnrollmentService(
@@ -200,8 +194,6 @@ class Enrollment:
             tasks.keep_running(renewal.follow, "enrollment")
             tasks.keep_running(partial(self._complete_promotion, on_fatal_error), "interrupted promotion")
         else:
-            from pyconsul_agent.ops.cluster.recovery.restored_server import RestoreRejoin
-
             self._restore_rejoin = RestoreRejoin(
                 options, env, log, identity_store, prober, lan, record, fatal=on_fatal_error
             )

@@ -1,5 +1,7 @@
 """The agent's exit codes, other than 0 and 1."""
 
+from __future__ import annotations
+
 EXIT_RESTART = -1
 """A pseudo exit code that asks the agent's owner to stop it and create a new one."""
 EXIT_REMOVED = 78

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.services.registry import Registry
 from pyconsul_agent.agent.services.reload import Definitions, reload_definitions, validate_definitions
@@ -21,9 +20,8 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.origins import add_error_locations
 from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from pyconsul_agent.errors import ConfigError
-
-if TYPE_CHECKING:
-    from pyconsul_agent.app.factories import Node
+lazy from pyconsul_agent.app.factories import Node
+lazy from pyconsul_agent.config.keys import keys_needing_restart
 
 Reread = Callable[[], Options]
 ApplyOptions = Callable[[], None]
@@ -34,8 +32,6 @@ READ_TIMEOUT_S = 60.0
 
 def warn_of_restart(startup_options: Options, new_options: Options, log: Log) -> tuple[str, ...]:
     """Log the changed options that a reload cannot apply, and return their keys."""
-    from pyconsul_agent.config.keys import keys_needing_restart
-
     if keys := keys_needing_restart(startup_options, new_options):
         log.warn("These changes need a restart", keys=", ".join(keys))
     return tuple(keys)

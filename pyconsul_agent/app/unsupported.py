@@ -10,6 +10,7 @@ from operator import attrgetter
 
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.structs.service_rules import definition_faults
+lazy from pyconsul_agent.server.ca.settings import configuration_warnings
 
 DEFAULT_OPTIONS = Options()
 
@@ -67,8 +68,6 @@ def ca_warnings(options: Options) -> list[str]:
         return [
             f'connect.ca_provider is "{provider}", but this version supports only the providers "consul" and "vault"'
         ]
-    from pyconsul_agent.server.ca.settings import configuration_warnings
-
     return configuration_warnings(provider, connect.ca_config)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+lazy import difflib
 
 PREVIEW_CHARACTERS = 60
 DIFF_LINES_MAX = 5000
@@ -33,8 +34,6 @@ def preview(value: bytes) -> str:
 
 def diff_lines(old_value: bytes, new_value: bytes) -> Iterator[str]:
     """Yield the hunks of a unified diff, or only the sizes for binary or very long values."""
-    import difflib
-
     if old_value == new_value:
         return
     old_text = _text_or_none(old_value)

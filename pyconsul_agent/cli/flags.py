@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
+lazy from difflib import get_close_matches
 
 from pyconsul_agent.wire.go.gotypes import parse_bool, parse_duration
 
@@ -163,8 +164,6 @@ def usage(usage_line: str, text: str, groups: Sequence[tuple[str, Sequence[Flag]
 
 def usage_hint(command: str, flags: Sequence[Flag], name: str) -> str:
     """Return the text that follows a flag error: that flag's help or similar flags, and how to list all flags."""
-    from difflib import get_close_matches  # imported lazily, because it is only needed after a usage error
-
     known_flag = next((flag for flag in flags if flag.name == name), None)
     usage_text = f"\n{_flag_text(known_flag)}\n" if known_flag else f"\n  {command} [options]\n"
     suggestions = () if known_flag else get_close_matches(name, [flag.name for flag in flags if not flag.hidden])

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock
@@ -20,9 +20,9 @@ from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire import subscribe
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status
-
-if TYPE_CHECKING:
-    from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
+lazy from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
+lazy from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
+lazy from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
 
 NO_GRPC_RETRY_S = 120.0
 """How long a server that does not offer gRPC is skipped. It may be replaced by one that does."""
@@ -72,14 +72,10 @@ class StreamingClient:
 
     async def transfer_leader(self, rpc_call: Awaitable[object], request: TransferLeaderRequest) -> None:
         """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
-        from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
-
         await transfer(rpc_call, request, self._connections(), lambda: next(iter(self._candidate_servers()), None))
 
     async def retry_over_grpc(self, rpc_error: UnknownMethod, method: Method[Any, Any], request: object) -> Any:
         """Retry a peering call over gRPC, which is how Consul servers offer it. Raises RPCError."""
-        from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
-
         return await retry_over_grpc(
             rpc_error, method, request, self._connections(), next(iter(self._candidate_servers()), None)
         )
@@ -113,8 +109,5 @@ class StreamingClient:
 
     def _connections(self) -> GRPCPool:
         if self._pool is None:
-            # HTTP/2 is imported lazily on the first subscription, to keep startup fast.
-            from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
-
             self._pool = GRPCPool(self._dialer, self._clock, self._log)
         return self._pool

@@ -13,6 +13,7 @@ from pyconsul_agent.env.resolver import look_up
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.primitives.hostport import endpoint, split
 from pyconsul_agent.primitives.record import replace
+lazy from pyconsul_agent.config.enrolled import check_names_unchanged
 
 DNS_PORT = 53
 
@@ -32,8 +33,6 @@ def configure(sources: Sources, *, files: Files, interfaces: Sequence[InterfaceA
         with add_error_locations(options.origins):
             valid_options = validate(options, interfaces, hostname)
             if valid_options.enrolled is not None:
-                from pyconsul_agent.config.enrolled import check_names_unchanged
-
                 check_names_unchanged(valid_options, files)
             return replace(valid_options, recursors=tuple(map(_resolve_recursor, valid_options.recursors)))
     except ConfigError as error:

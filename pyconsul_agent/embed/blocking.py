@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from functools import cached_property, wraps
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Concatenate, Generic, Self, TypeVar
+from typing import Any, Concatenate, Generic, Self, TypeVar
 
 from pyconsul_agent.api import services
 from pyconsul_agent.api.caller import BlockingCaller
@@ -19,10 +19,8 @@ from pyconsul_agent.embed import agent, cluster
 from pyconsul_agent.embed.properties import Address
 from pyconsul_agent.embed.trace import RecordedRequest
 from pyconsul_agent.env.embedded.loop_thread import run_blocking
-
-if TYPE_CHECKING:
-    from pyconsul_agent.api.blocking import Consul
-
+lazy from pyconsul_agent.api.blocking import Consul
+lazy from pyconsul_agent.embed.blocking_client import EmbeddedConsul
 
 TwinT = TypeVar("TwinT")
 
@@ -114,8 +112,6 @@ class Agent(_BlockingWrapper[agent.Agent]):
 
         For example: `agent.client.catalog.nodes()`.
         """
-        from pyconsul_agent.embed.blocking_client import EmbeddedConsul
-
         return EmbeddedConsul(self.awaited, self._caller)
 
     def __enter__(self) -> Self:

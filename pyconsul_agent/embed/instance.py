@@ -37,6 +37,7 @@ from pyconsul_agent.structs.base import duration
 from pyconsul_agent.structs.methods import HEALTH_NODE_CHECKS
 from pyconsul_agent.structs.requests import NodeSpecificRequest
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
+lazy from pyconsul_agent.config.keys import with_key_suggestions
 
 LOG_LINES_MAX = 2000
 RETRY_DELAY_S = 0.01
@@ -103,8 +104,6 @@ def build_options(config: Mapping[str, Any], env: Env) -> Options:
     try:
         values, warnings = check(SecretReader(env.files).resolve("config", config))
     except ConfigError as error:
-        from pyconsul_agent.config.keys import with_key_suggestions
-
         raise ConfigError(with_key_suggestions(str(error))) from None
     sources = Sources(flags=merge([DEFAULTS, values]), dev_mode=not values.get("data_dir"), warnings=warnings)
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)

@@ -13,13 +13,15 @@ from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.embed.faults import Faults, Machine
-from pyconsul_agent.embed.instance import Instance
 from pyconsul_agent.embed.trace import Trace
 from pyconsul_agent.env.descriptors import FREE_FRACTION_TO_ACCEPT, has_room
 from pyconsul_agent.env.embedded.loop_thread import FastForwardLoop
 from pyconsul_agent.env.embedded.loopback import AgentAddress, pick_free_address
 from pyconsul_agent.env.gc_pause import pause_gc
 from pyconsul_agent.errors import ConsulError
+
+with pause_gc():  # this loads most of the agent
+    from pyconsul_agent.embed.instance import Instance
 
 READY_TIMEOUT_S = 60.0
 """How long to wait for a leader, on the agents' clock.

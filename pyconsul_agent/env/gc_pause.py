@@ -1,5 +1,7 @@
 """Pauses the garbage collector. Separate from `heap` because commands and clients do not import asyncio."""
 
+from __future__ import annotations
+
 import gc
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -19,7 +19,7 @@ def locked_temporary_directory(prefix: str, parent: str | None = None) -> Iterat
     """Create a directory with mode 0700 that lasts exactly as long as the block. Raises OSError."""
     with tempfile.TemporaryDirectory(prefix=prefix, dir=parent) as path, ExitStack() as stack:
         if IS_UNIX:
-            import fcntl
+            import fcntl  # noqa: PLC0415 - Windows lacks it
 
             descriptor = os.open(path, os.O_RDONLY)
             stack.callback(os.close, descriptor)

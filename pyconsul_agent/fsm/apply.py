@@ -53,6 +53,8 @@ from pyconsul_agent.structs.system import SystemMetadataRequest, TombstoneReques
 from pyconsul_agent.structs.txn import peer_of_op
 from pyconsul_agent.structs.virtual_ip import ManualIPsResponse, ServiceVirtualIP
 from pyconsul_agent.wire.msgpack import decode
+lazy from pyconsul_agent.fsm import apply_acl, apply_connect_ca
+lazy from pyconsul_agent.fsm.opaque import commands
 
 ACL_COMMANDS = frozenset(kind for kind in CommandType if kind.name.startswith("ACL"))
 NEWER_COMMAND_TYPES = frozenset(
@@ -232,16 +234,12 @@ def _apply_intention(txn: Txn, body: bytes) -> None:
 
 def _acl_handler(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> Any:
-        from pyconsul_agent.fsm import apply_acl  # imported lazily, on the first ACL command
-
         return apply_acl.HANDLERS[kind](txn, body)
 
     return handler
 
 
 def _apply_ca_command(txn: Txn, body: bytes) -> Any:
-    from pyconsul_agent.fsm import apply_connect_ca
-
     return apply_connect_ca.apply(txn, body)
 
 
@@ -289,8 +287,6 @@ def _apply_manual_virtual_ips(txn: Txn, body: bytes) -> ManualIPsResponse:
 
 def _opaque_handler(kind: int) -> Handler:
     def handler(txn: Txn, body: bytes) -> None:
-        from pyconsul_agent.fsm.opaque import commands
-
         commands.apply(txn, kind, body)
 
     return handler

@@ -14,6 +14,7 @@ from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.system import GATEWAY_VIRTUAL_IPS, VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, WILDCARD
 from pyconsul_agent.version import consul_release
+lazy from pyconsul_agent.state.newer_data import describe, lost_on
 
 DIVERGENCE_REMEDY = "Save and restore a snapshot while a pyconsul server is the leader"
 """The fix for divergence.
@@ -29,8 +30,6 @@ def divergence_risks(server: ServerInfo, store: Store) -> list[str]:
     """
     if server.is_ours:
         return []
-    from pyconsul_agent.state.newer_data import describe, lost_on
-
     release = consul_release(server.build)
     subject = f"server {server.name} is Consul {release.version}"
     risks = [

@@ -33,6 +33,7 @@ from pyconsul_agent.sim.process import SimProcess
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.telemetry.logging import LogStream, parse_level
+lazy from pyconsul_agent.app.first_start import enroll
 
 HTTP_PORT = 8500
 DATA_DIR = "/consul/data"
@@ -121,8 +122,6 @@ class Node:
         agent: Agent | None = None
         try:
             if options.enrolled is not None:
-                from pyconsul_agent.app.first_start import enroll
-
                 await enroll(options, env, logs.logger(), storage)
             agent = self.agent = Agent(options, env, logs, storage, reread=read)
             self._attach_probes(agent)

@@ -58,6 +58,7 @@ from pyconsul_agent.structs.config_routing import (
 from pyconsul_agent.structs.discovery_chain import CompiledDiscoveryChain
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry, jwt_providers
 from pyconsul_agent.wire.go.gotypes import quote
+lazy from pyconsul_agent.state import config_exports
 
 CONFIG_ENTRIES = "config-entries"
 GRAPH_KINDS = (SERVICE_ROUTER, SERVICE_SPLITTER, SERVICE_RESOLVER)
@@ -320,20 +321,14 @@ def is_permissive(entry: ConfigEntry | None) -> bool:
 def _exported_services(tables: Tables, exports: ConfigEntry | None, overrides: Overrides | None = None) -> list[str]:
     if exports is None:
         return []
-    from pyconsul_agent.state import config_exports
-
     return config_exports.exported_services(tables, exports, overrides or {})
 
 
 def _check_exportable(service: str, entries: ChainEntries) -> None:
-    from pyconsul_agent.state import config_exports
-
     config_exports.check_chain_is_local(service, entries)
 
 
 def _check_same_targets(tables: Tables, service: str, entries: ChainEntries) -> None:
-    from pyconsul_agent.state import config_exports
-
     request = CompileRequest(service, VALIDATION_DATACENTER, VALIDATION_TRUST_DOMAIN, with_partitions=True)
     config_exports.check_targets(
         compile_chain(request, chain_entries(tables, service)[0]), compile_chain(request, entries)

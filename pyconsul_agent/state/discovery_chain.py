@@ -8,7 +8,6 @@ raise RPCError with Consul's message.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import MutableRecord, Record, field, replace
@@ -38,9 +37,8 @@ from pyconsul_agent.structs.discovery_chain import (
     DiscoveryTarget,
 )
 from pyconsul_agent.wire.go.gotypes import quote
-
-if TYPE_CHECKING:
-    from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
+lazy from pyconsul_agent.structs.config_options import HTTPHeaderModifiers
+lazy from pyconsul_agent.wire.go.hashstructure import hash_struct, hash_value
 
 DEFAULT_NAMESPACE = "default"
 DEFAULT_PROTOCOL = "tcp"
@@ -531,8 +529,6 @@ def _customization_hash(request: CompileRequest, customized_fields: set[str]) ->
     """
     if not customized_fields:
         return ""
-    from pyconsul_agent.wire.go.hashstructure import hash_struct, hash_value
-
     mode = request.mesh_gateway if "gateway" in customized_fields else ""
     protocol = request.protocol if "protocol" in customized_fields else ""
     timeout = request.connect_timeout if "timeout" in customized_fields else 0

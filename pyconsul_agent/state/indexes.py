@@ -9,7 +9,7 @@ compat: Consul leaves these indexes unchanged, so its blocking queries do not wa
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pyconsul_agent.state import catalog, connect_ca, intention, node_index, registration
 from pyconsul_agent.state.config_entry import CONFIG_ENTRIES, has_destination
@@ -25,9 +25,7 @@ from pyconsul_agent.structs.config_kinds import TERMINATING_GATEWAY, ConfigEntry
 from pyconsul_agent.structs.coordinate import Coordinate
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.system import SystemMetadataEntry
-
-if TYPE_CHECKING:
-    from pyconsul_agent.structs.connect_ca import CAConfiguration
+lazy from pyconsul_agent.structs.connect_ca import CAConfiguration
 
 
 def bump_outdated_indexes(txn: Txn) -> None:

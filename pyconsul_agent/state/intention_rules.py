@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.primitives.record import replace
@@ -34,9 +33,7 @@ from pyconsul_agent.structs.intention import (
     enforceable_intentions,
 )
 from pyconsul_agent.wire.go.gotypes import quote
-
-if TYPE_CHECKING:
-    from pyconsul_agent.structs.config_options import IntentionJWTRequirement
+lazy from pyconsul_agent.structs.config_options import IntentionJWTRequirement
 
 ACTIONS = ("allow", "deny")
 CONSUL_SOURCE_TYPE = "consul"

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from pyconsul_agent.state.keys import exact_key, row_id
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.watch import WatchSet
+lazy from pyconsul_agent.state.acl_reads import linked_index
 
 
 class PermissionBasis(NamedTuple):
@@ -35,8 +36,6 @@ def permission_basis(store: Store, secret_id: str) -> PermissionBasis:
     token = tables.acl_tokens.get(exact_key(secret_id))
     if token is None:
         return NO_BASIS
-    from pyconsul_agent.state.acl_reads import linked_index
-
     role_ids = [link.id for link in token.roles or ()]
     roles = [role for role_id in role_ids if (role := tables.acl_roles.get(row_id(role_id))) is not None]
     policy_ids = [link.id for link in token.policies or ()] + [

@@ -23,7 +23,7 @@ from pyconsul_agent.structs.config_routing import (
 )
 from pyconsul_agent.structs.intention import ServiceIntentionsConfigEntry
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # the codecs evaluate this union, which would load every kind
     from pyconsul_agent.structs.config_api_gateway import (
         BoundAPIGatewayConfigEntry,
         Certificate,

@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from pyconsul_agent.primitives.record import MutableRecord, Record, field
 from pyconsul_agent.telemetry.quantiles import QUANTILES, SLICE_S, SampleWindow, SliceClock
+lazy from pyconsul_agent.telemetry import prometheus as text_format
 
 INTERVAL_S = 10
 INTERVALS_KEPT = 6
@@ -278,8 +279,6 @@ class Registry:
 
     def prometheus(self) -> str:
         """Return all metrics since startup in the Prometheus text format."""
-        from pyconsul_agent.telemetry import prometheus as text_format
-
         cutoff_s = self._current_interval().start - (self.retention_s or math.inf)
         families = {
             text_format.sanitize_name(f"{self._prefix}.{metric.name}"): text_format.Family(metric.kind, metric.help)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections import deque
 from collections.abc import Callable, Sequence
+lazy from decimal import Decimal
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep, timeout
@@ -61,8 +62,6 @@ def _format_decimal(value: float) -> str:
     text = repr(float(value))
     if "e" not in text:
         return text.removesuffix(".0")
-    from decimal import Decimal  # imported lazily: it is rarely needed and costs 0.3 MiB
-
     return f"{Decimal(text):f}"
 
 

@@ -9,8 +9,13 @@ import ipaddress
 from collections.abc import Sequence
 from typing import Any
 
+lazy from cryptography import x509
+lazy from cryptography.x509.oid import ExtendedKeyUsageOID
+
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import Record
+lazy from pyconsul_agent.tls import issuing
+lazy from pyconsul_agent.tls.issuing import find_extension
 
 HOST_PATTERN = patterns.pattern(r"(\*\.)?[A-Za-z0-9_.:-]+")
 """Matches the host names and addresses that may be requested in a certificate."""
@@ -31,9 +36,6 @@ class Certificate(Record):
 
 def request_certificate(uri: str, names: Sequence[str], addresses: Sequence[str]) -> tuple[str, str]:
     """Generate a P-256 key and return (signing request, key) as PEM. Raises ValueError for an invalid address."""
-    from cryptography import x509
-
-    from pyconsul_agent.tls import issuing
 
     key = issuing.make_key()
     hosts = [*map(x509.DNSName, names), *(x509.IPAddress(ipaddress.ip_address(address)) for address in addresses)]
@@ -42,9 +44,6 @@ def request_certificate(uri: str, names: Sequence[str], addresses: Sequence[str]
 
 def read_certificate(der: bytes) -> Certificate:
     """Parse a DER certificate. Raises ValueError if it is invalid."""
-    from cryptography import x509
-    from cryptography.x509.oid import ExtendedKeyUsageOID
-
     certificate = x509.load_der_x509_certificate(der)
     try:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value.get_values_for_type(
@@ -73,9 +72,6 @@ def forbidden_names(der: bytes, authorities: Sequence[bytes]) -> list[str]:
 
     Signers are looked up by name in `authorities`. Raises ValueError for an invalid certificate.
     """
-    from cryptography import x509
-
-    from pyconsul_agent.tls.issuing import find_extension
 
     child_cert = x509.load_der_x509_certificate(der)
     names = list(find_extension(child_cert, x509.SubjectAlternativeName) or ())

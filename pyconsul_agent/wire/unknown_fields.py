@@ -12,6 +12,7 @@ from pyconsul_agent.structs.config_requests import ConfigEntryRequest
 from pyconsul_agent.wire.field_shapes import is_set, struct_shape
 from pyconsul_agent.wire.msgpack import MayLoseFields, build, build_strictly, unpack
 from pyconsul_agent.wire.typed_decoding import FALLBACK_ERRORS, typed_decoder
+lazy from pyconsul_agent.wire.config_entry import unpack_request
 
 NAME_BYTES_MAX = 64
 
@@ -43,8 +44,6 @@ def build_noting_unknown[T](struct_type: type[T], value: Any, *, lost_only: bool
 
 def _unknown_fields(struct_type: Any, value: Any, lost_only: bool) -> list[str]:
     if struct_type is ConfigEntryRequest:
-        from pyconsul_agent.wire.config_entry import unpack_request
-
         kind, value = unpack_request(value)
         if (struct_type := struct_for_kind(kind)) is None:  # an entry of an unknown kind is kept whole
             return []

@@ -5,6 +5,8 @@ A line is a message with `name:number:type` for each field, or an enum with `NAM
 """
 # ruff: noqa: E501
 
+from __future__ import annotations
+
 MESSAGES = """\
 envoy.config.accesslog.v3.AccessLog name:1:string filter:2:envoy.config.accesslog.v3.AccessLogFilter typed_config:4:any
 envoy.config.accesslog.v3.AccessLogFilter status_code_filter:1:envoy.config.accesslog.v3.StatusCodeFilter duration_filter:2:envoy.config.accesslog.v3.DurationFilter not_health_check_filter:3:envoy.config.accesslog.v3.NotHealthCheckFilter traceable_filter:4:envoy.config.accesslog.v3.TraceableFilter runtime_filter:5:envoy.config.accesslog.v3.RuntimeFilter and_filter:6:envoy.config.accesslog.v3.AndFilter or_filter:7:envoy.config.accesslog.v3.OrFilter header_filter:8:envoy.config.accesslog.v3.HeaderFilter response_flag_filter:9:envoy.config.accesslog.v3.ResponseFlagFilter grpc_status_filter:10:envoy.config.accesslog.v3.GrpcStatusFilter extension_filter:11:envoy.config.accesslog.v3.ExtensionFilter metadata_filter:12:envoy.config.accesslog.v3.MetadataFilter log_type_filter:13:envoy.config.accesslog.v3.LogTypeFilter

@@ -41,6 +41,12 @@ def use(consul):
 def ask_for_more(consul):
     for action in (lambda: pyconsul_agent.Consul, lambda: sync.Agent().start(), lambda: consul.tls("web").__enter__()):
         assert "install pyconsul-agent without --no-deps" in failure(action, ModuleNotFoundError)
+    for module in (pyconsul_agent, sync):
+        for name in module.__all__:
+            try:
+                getattr(module, name)
+            except ModuleNotFoundError as error:
+                assert "install pyconsul-agent without --no-deps" in str(error), name
     assert "pyconsul-agent[httpx]" in failure(consul.httpx_transport, ModuleNotFoundError)
 
 

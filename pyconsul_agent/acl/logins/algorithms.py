@@ -3,21 +3,17 @@
 from __future__ import annotations
 
 from functools import cache
-from typing import TYPE_CHECKING
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import padding, rsa
-
-if TYPE_CHECKING:
-    from jwt import PyJWS
+lazy from jwt import PyJWS
+lazy from jwt.algorithms import RSAAlgorithm
 
 
 @cache
 def verifier() -> PyJWS:
     """Return the verifier for all algorithms with public keys."""
-    from jwt import PyJWS
-    from jwt.algorithms import RSAAlgorithm
 
     class QuietRSA(RSAAlgorithm):
         def check_key_length(self, key: rsa.RSAPublicKey | rsa.RSAPrivateKey) -> None:
@@ -41,6 +37,4 @@ def verifier() -> PyJWS:
 
 def key_warning(key: rsa.RSAPublicKey) -> str | None:
     """Return PyJWT's warning if the key is too short."""
-    from jwt.algorithms import RSAAlgorithm
-
     return RSAAlgorithm(hashes.SHA256).check_key_length(key)

@@ -12,6 +12,7 @@ from pyconsul_agent.structs.subscribe import (
     SubscribeRequest,
     Topic,
 )
+lazy from pyconsul_agent.query.bexpr.expression import compile_filter
 
 STREAMING_BACKEND = 1
 """The `Backend` value of a reply that came from a subscription."""
@@ -40,8 +41,6 @@ class HealthView:
             self._tags = [tag.lower() for tag in request.service_tags or ()]
         self._filter = None
         if request.filter:
-            from pyconsul_agent.query.bexpr.expression import compile_filter
-
             self._filter = compile_filter(request.filter, CheckServiceNode)
         self._rows: dict[tuple[str, str], CheckServiceNode] = {}
         self.complete = False

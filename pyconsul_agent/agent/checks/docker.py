@@ -17,6 +17,7 @@ from pyconsul_agent.agent.outgoing.response_parser import BodySink, HeadBuffer, 
 from pyconsul_agent.errors import NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
+lazy from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine
 
 CALL_TIMEOUT_S = 10.0
 """The timeout for calls that the Engine handles without waiting for a command."""
@@ -147,9 +148,6 @@ class DockerExecutor:
         self, method: str, path: str, body: BodySink, timeout_s: float, content: dict[str, Any] | None = None
     ) -> ResponseHead:
         """Send a request to the Engine. Raises NetError or DockerFailed."""
-        # Imported lazily to keep startup fast.
-        from pyconsul_agent.agent.outgoing.docker_engine import BadHost, DockerEngine
-
         engine = DockerEngine(self._client, self._host)
         try:
             if self._api_version is None:

@@ -20,6 +20,7 @@ import importlib
 import inspect
 import sys
 from collections.abc import Sequence
+lazy import asyncio
 
 EXIT_CODES = {"passing": 0, "warning": 1, "critical": 2}
 
@@ -34,7 +35,6 @@ def call_function(target: str) -> object:
         raise TypeError(f"{target} is not a function")
     result: object = function()
     if inspect.isawaitable(result):
-        import asyncio
 
         async def whole(awaitable: object = result) -> object:
             return await awaitable  # type: ignore[misc]

@@ -29,6 +29,7 @@ from pyconsul_agent.structs.methods import CONNECT_CA_SIGN
 from pyconsul_agent.structs.requests import WAIT_MAX, DCSpecificRequest
 from pyconsul_agent.telemetry.log_limits import OnceLog
 from pyconsul_agent.wire.spiffe import MESH_GATEWAY, Identity
+lazy from pyconsul_agent.tls import issuing
 
 LEAVES_MAX = 4096
 """The maximum number of cached leaf certificates. Beyond it, the least recently used one is evicted."""
@@ -152,8 +153,6 @@ class LeafCertificates:
             return old_leaf
 
     async def _renew(self, entry: _Entry, identity: Identity, token: str) -> IssuedCert:
-        from pyconsul_agent.tls import issuing
-
         await self._pacer.wait_turn()
         key = issuing.make_key()
         try:

@@ -11,16 +11,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.agent.services.local import LocalState
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.unsupported import SUPPORTED_PROXY_KINDS
-
-if TYPE_CHECKING:
-    from pyconsul_agent.agent.mesh.proxy_watch import ProxySources
+lazy from pyconsul_agent.agent.mesh.proxy_watch import ProxySources, ProxyWatch
 
 
 class _Standby(Record):
@@ -102,8 +99,6 @@ class Standbys:
         return self._state.secret_of(entry.token, from_config=entry.from_config)
 
     async def _watch(self, identity: str, token: str, has_changed: asyncio.Event) -> None:
-        from pyconsul_agent.agent.mesh.proxy_watch import ProxyWatch  # most agents have no proxy
-
         watch = ProxyWatch(self._sources(), identity, token, has_changed.set, self._log, is_standby=True)
         try:
             while True:

@@ -26,6 +26,8 @@ from pyconsul_agent.primitives.hostport import endpoint
 from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.tls.contexts import AgentTLS
 from pyconsul_agent.wire.redaction import redacted_url
+lazy from pyconsul_agent.agent.outgoing.http2 import HTTP2Client, HTTP2Exchange
+lazy from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
 
 REDIRECTS_MAX = 10
 READ_BYTES = 64 * 1024
@@ -121,8 +123,6 @@ class Client:
                 if proxy is not None and uses_tunnel:
                     await self._open_tunnel(request, url, proxy, stream)
                 if _has_chosen_http2(writer):
-                    from pyconsul_agent.agent.outgoing.http2 import HTTP2Client, HTTP2Exchange
-
                     reader = HTTP2Exchange(HTTP2Client(*stream, url.scheme), request)
                 else:
                     writer.write(request_bytes)
@@ -169,8 +169,6 @@ class Client:
     async def _open_tunnel(self, request: Request, url: URL, proxy: URL, stream: Stream) -> None:
         """Open a tunnel through a proxy, and start TLS for an https URL. Raises NetError, DecodeError or OSError."""
         if proxy.scheme in SOCKS_SCHEMES:
-            from pyconsul_agent.agent.outgoing.socks import open_socks_tunnel
-
             await open_socks_tunnel(stream, proxy, url)
         else:
             await _open_http_tunnel(stream, proxy, url)

@@ -12,10 +12,13 @@ from contextlib import suppress
 from typing import Any, cast
 from weakref import WeakKeyDictionary
 
-import aiohttp
-from aiohttp.abc import AbstractResolver, ResolveResult
-from aiohttp.resolver import ThreadedResolver
-from multidict import CIMultiDict
+from pyconsul_agent.api.extras import require_dependencies
+
+with require_dependencies("the asyncio client"):
+    import aiohttp
+    from aiohttp.abc import AbstractResolver, ResolveResult
+    from aiohttp.resolver import ThreadedResolver
+    from multidict import CIMultiDict
 
 from pyconsul_agent.aio.timeouts import timeout as time_limit
 from pyconsul_agent.api.balancing.directory import Directory, Stoppable, Work

@@ -9,7 +9,10 @@ from collections.abc import Sequence
 from contextlib import ExitStack
 from typing import Any, Self
 
-import aiohttp
+from pyconsul_agent.api.extras import require_dependencies
+
+with require_dependencies("mutual TLS"):
+    import aiohttp
 
 from pyconsul_agent.api.balancing.directory import Directory
 from pyconsul_agent.api.balancing.resolver import ServiceConnector, ServiceResolver

@@ -2,21 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import replace
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import unquote
 
 from pyconsul_agent.api.calls import PARSE_ERRORS, Call
 from pyconsul_agent.api.endpoints.command_calls import authorize
 from pyconsul_agent.api.errors import RequestFailed
 from pyconsul_agent.api.transport import Reply
+lazy from pyconsul_agent.api.log import LOG
 
-if TYPE_CHECKING:
-    from collections.abc import Awaitable, Callable
-
-    Send = Callable[[Call[Any], str, float | None], Awaitable[Reply]]
+type Send = Callable[[Call[Any], str, float | None], Awaitable[Reply]]
 
 PATHS_MAX = 1024
 PROBE_TIMEOUT_S = 1.0
@@ -56,8 +54,6 @@ class HiddenResults:
             problem = "is empty, but ACLs may be hiding its items from the token"
         else:
             return
-        from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
-
         LOG.warning("the result of %s %s", unquote(call.path), problem)
 
 

@@ -220,7 +220,7 @@ class KV(Group[M]):
         return read_tree(prefix, options)
 
 
-if TYPE_CHECKING:
+if TYPE_CHECKING:  # these are stubs
     from pyconsul_agent.api.signatures.blocking import BlockingKV as _BlockingKV
 else:
     _BlockingKV = KV[Blocking]

@@ -19,9 +19,11 @@ from collections.abc import Hashable
 from contextlib import suppress
 from typing import Self
 from weakref import WeakValueDictionary
+lazy import asyncio
 
 from pyconsul_agent.api.caller import BlockingCaller, Caller
 from pyconsul_agent.api.locking.contention import TURNS_PER_PAUSE
+lazy from pyconsul_agent.aio.timeouts import timeout
 
 POLL_S = 0.5
 """How often a queued waiter checks the clock and its client. A waiting thread can only be interrupted this often."""
@@ -123,8 +125,6 @@ class _TaskTurn:
     """Wakes a waiting task."""
 
     def __init__(self) -> None:
-        import asyncio  # synchronous programs should not import asyncio
-
         self.loop = asyncio.get_running_loop()
         self._event = asyncio.Event()
 
@@ -133,8 +133,6 @@ class _TaskTurn:
             self._event.set()
 
     async def wait(self, seconds: float) -> None:
-        from pyconsul_agent.aio.timeouts import timeout
-
         with suppress(TimeoutError):
             async with timeout(seconds):
                 await self._event.wait()

@@ -8,7 +8,7 @@ import math
 import os
 from collections.abc import Mapping
 from contextlib import AbstractContextManager, nullcontext
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Self
 
 from pyconsul_agent.api.caller import BackgroundThread, BlockingCaller, Caller, run_blocking
 from pyconsul_agent.api.calls import quote_name, read_call
@@ -28,10 +28,8 @@ from pyconsul_agent.api.shielding import IN_FLIGHT_S, perform_idempotent, retry_
 from pyconsul_agent.api.termination import AT_SIGTERM
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.primitives.bounded import BoundedCache
-
-if TYPE_CHECKING:
-    from pyconsul_agent.api.serving.deployment import Deployment
-    from pyconsul_agent.api.serving.workers import Workers
+lazy from pyconsul_agent.api.serving.deployment import Deployment
+lazy from pyconsul_agent.api.serving.workers import Workers
 
 RENEWALS_PER_TTL = 3
 """The number of heartbeats sent per TTL."""

@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from pyconsul_agent.api import blocking
 from pyconsul_agent.api.caller import BlockingCaller
@@ -23,9 +23,7 @@ from pyconsul_agent.api.serving.stop_signals import StopSignals
 from pyconsul_agent.api.serving.workers import Workers
 from pyconsul_agent.api.transports.lanes import Limits
 from pyconsul_agent.errors import ConsulError
-
-if TYPE_CHECKING:
-    from pyconsul_agent.api.consul import Consul
+lazy from pyconsul_agent.api.consul import Consul
 
 # These are invariant. As type parameters of the class, they would be inferred as covariant.
 C = TypeVar("C", default="Consul")
@@ -177,8 +175,6 @@ class WebService(Generic[C, R]):
 
         Pass this method as `lifespan`, or use `async with service.lifespan()` inside your own lifespan function.
         """
-        from pyconsul_agent.api.consul import Consul  # WSGI applications should not import aiohttp
-
         if self._lifespan_state is not None:
             raise ConsulError(f"{self.name} has already been started")
         connection = self._connection_settings()

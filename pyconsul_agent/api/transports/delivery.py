@@ -24,6 +24,7 @@ from pyconsul_agent.api.transports.lanes import REDUCED_LIMIT_TTL_S, Lanes
 from pyconsul_agent.env import boot_clock
 from pyconsul_agent.error_codes import ErrorCode, find_cause
 from pyconsul_agent.primitives.backoff import backoff_s
+lazy from pyconsul_agent.api.log import LOG
 
 TIMEOUT_S_MIN = 0.001
 """The minimum timeout. A timeout of 0 would disable it in aiohttp, and would make a socket non-blocking."""
@@ -199,8 +200,6 @@ class Delivery:
 
 
 def _warn(text: str, *values: object) -> None:
-    from pyconsul_agent.api.log import LOG  # keeps `logging` out of CLI startup
-
     LOG.warning(text, *values)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import gc
-import importlib
 from collections.abc import Mapping, Sequence
 from importlib.util import find_spec
 from typing import Any, Literal
@@ -16,6 +15,7 @@ from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.primitives.dependencies import DEPENDENCIES
+lazy from pyconsul_agent.app import process
 
 UNNEEDED_DEPENDENCIES = ("aiohttp", "re2")
 """An agent never imports the first. Without the second, it refuses regular expressions."""
@@ -292,11 +292,9 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     # The agent re-enables garbage collection.
     gc.disable()
     try:
-        exit_code = importlib.import_module("pyconsul_agent.app.process").run(options, env, reread=read)
+        return process.run(options, env, reread=read)
     finally:
         gc.enable()
-    assert isinstance(exit_code, int)
-    return exit_code
 
 
 AGENT = Command(

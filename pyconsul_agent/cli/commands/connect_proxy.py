@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import CONNECTION, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import fail_on_error
@@ -13,17 +12,16 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import API
 from pyconsul_agent.cli.sidecars import find_sidecar_id
 from pyconsul_agent.errors import ConfigError, ConsulError
-
-if TYPE_CHECKING:
-    from pyconsul_agent.proxy.process import Options
+lazy from pyconsul_agent.proxy import process
+lazy from pyconsul_agent.proxy.config import from_flags
+lazy from pyconsul_agent.proxy.process import Options
+lazy from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
 MANUAL_FLAGS = ("service", "listen", "service-addr", "upstream", "register", "register-id")
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Run the proxy until a signal stops it."""
-    from pyconsul_agent.proxy import process
-    from pyconsul_agent.telemetry.logging import LogStream, parse_level
 
     def write(text: str) -> None:
         with contextlib.suppress(OSError):  # keep serving traffic if the log has no reader
@@ -57,9 +55,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _options(context: Context, api: API, print_banner: Callable[[str], None]) -> Options:
-    from pyconsul_agent.proxy.config import from_flags
-    from pyconsul_agent.proxy.process import Options
-
     def line(name: str, value: str) -> None:
         print_banner(f"{name:>22}: {value}")
 

@@ -90,7 +90,7 @@ def _resolve_uid(flag: str, text: str) -> int:
     if text.isascii() and text.isdecimal() and int(text) <= USER_ID_MAX:
         return int(text)
     try:
-        import pwd
+        import pwd  # noqa: PLC0415 - Windows lacks it
 
         return pwd.getpwnam(text).pw_uid
     except ImportError, KeyError:

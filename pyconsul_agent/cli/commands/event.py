@@ -10,14 +10,13 @@ from pyconsul_agent.cli.command import CONNECTION, Command, Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
+lazy from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 
 def recipient_filters(context: Context) -> dict[str, str]:
     """Return the flags that select an event's recipients, as query parameters. Raises Failure."""
     query = {flag: context.text(flag) for flag in ("node", "service", "tag") if context.text(flag)}
     for flag, pattern in query.items():
-        from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
-
         with fail_on_error(f"Failed to compile {flag} filter regexp", BadRegexp):
             compile_regexp(pattern)
     if "tag" in query and "service" not in query:

@@ -9,12 +9,14 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from typing import Any
+lazy import ssl
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.env import address_file
 from pyconsul_agent.primitives.hostport import split
+lazy from pyconsul_agent.cli.http_api import require_one_address
 
 DEFAULT_ADDRESS = "127.0.0.1:8500"
 PROBE_TIMEOUT_S = 2.0
@@ -57,8 +59,6 @@ def _is_nomad_or_vault(response: bytes) -> bool:
 
 def _tls_version(stream: socket.socket) -> str:
     """Perform a TLS handshake and return the version. The certificate is not verified, since no data is exchanged."""
-    import ssl
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
@@ -76,8 +76,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         context.print_line("this agent has no HTTP API")
         return 0
     if "," in address:
-        from pyconsul_agent.cli.http_api import require_one_address  # too slow to import for every probe
-
         require_one_address(address, is_flag=bool(context.text("http-addr")))
     with fail_on_error(address, OSError, ValueError):
         context.print_line(fetch_status_line(address, PROBE_TIMEOUT_S))

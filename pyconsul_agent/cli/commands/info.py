@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command, Context
 from pyconsul_agent.cli.http_api import call
+lazy from pyconsul_agent.cli import legacy
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
@@ -14,8 +15,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     if address := context.rpc_address():
         if context.wants_json():
             return context.print_error("-format=json requires the HTTP API")
-        from pyconsul_agent.cli import legacy
-
         return legacy.info(context, address)
     stats = context.api().read("Error querying agent", call(LocalAgent.info)).get("Stats")
     if not isinstance(stats, dict):

@@ -11,6 +11,7 @@ from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, Command,
 from pyconsul_agent.cli.failures import fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
+lazy from pyconsul_agent.cli import legacy
 
 RELAY_FACTOR_MAX = 5
 
@@ -54,8 +55,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
 
 
 def _run_legacy(context: Context, address: str, action: str) -> int:
-    from pyconsul_agent.cli import legacy
-
     if action == "list-primary" or context.on("local-only"):
         return context.print_error("The legacy RPC interface does not support -list-primary or -local-only")
     return legacy.keyring(

@@ -15,6 +15,8 @@ from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
 from pyconsul_agent.primitives.hostport import endpoint
+lazy from pyconsul_agent.cli import legacy
+lazy from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 EXIT_NOTHING_TO_SHOW = 2
 COLOR_BY_STATUS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
@@ -31,8 +33,6 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             )
         if context.wants_json():
             return context.print_error("-format=json requires the HTTP API")
-        from pyconsul_agent.cli import legacy
-
         return legacy.members(context, address, matches_status)
     list_call = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
@@ -61,8 +61,6 @@ def _status_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a matcher for -status. The default, which matches everything, avoids importing RE2. Raises Failure."""
     if pattern in ("", ".*"):
         return lambda status: True
-    from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
-
     with fail_on_error("Failed to compile status regexp", BadRegexp):
         return compile_regexp(pattern).matches
 

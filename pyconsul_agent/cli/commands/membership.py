@@ -9,6 +9,7 @@ from pyconsul_agent.cli.command import CONNECTION, LEGACY, PARTITION, Command, C
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError, call
 from pyconsul_agent.wire.cloud_join import join_address_problem
+lazy from pyconsul_agent.cli import legacy
 
 
 def run_join(context: Context, addresses: Sequence[str]) -> int:
@@ -18,8 +19,6 @@ def run_join(context: Context, addresses: Sequence[str]) -> int:
     if refusal := next(filter(None, map(join_address_problem, addresses)), None):
         return context.print_error(refusal)
     if address := context.rpc_address():
-        from pyconsul_agent.cli import legacy
-
         return legacy.join(context, address, addresses)
     api = context.api()
     joined_count = 0
@@ -42,8 +41,6 @@ def run_leave(context: Context, arguments: Sequence[str]) -> int:
         context.out.write(context.usage)
         return 1
     if address := context.rpc_address():
-        from pyconsul_agent.cli import legacy
-
         return legacy.leave(context, address)
     context.api().perform("Error leaving", call(LocalAgent.leave))
     context.print_line("Graceful leave complete")
@@ -55,8 +52,6 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
     if len(nodes) != 1:
         return context.usage_error("A single node name must be specified to force leave.")
     if address := context.rpc_address():
-        from pyconsul_agent.cli import legacy
-
         if context.on("wan"):
             return context.print_error("-wan requires the HTTP API")
         return legacy.force_leave(context, address, nodes[0])
@@ -68,8 +63,6 @@ def run_force_leave(context: Context, nodes: Sequence[str]) -> int:
 def run_reload(context: Context, arguments: Sequence[str]) -> int:
     """Make the agent read its configuration again."""
     if address := context.rpc_address():
-        from pyconsul_agent.cli import legacy
-
         return legacy.reload(context, address)
     context.api().perform("Error reloading", call(LocalAgent.reload))
     context.print_line("Configuration reload triggered")

@@ -8,13 +8,12 @@ from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.cli.command import CONNECTION, LEGACY, Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import APIError
+lazy from pyconsul_agent.cli import legacy
 
 
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Print lines until the agent ends the stream (exit 1) or the user interrupts (exit 0)."""
     if address := context.rpc_address():
-        from pyconsul_agent.cli import legacy
-
         return legacy.monitor(context, address)
     log = command_calls.monitor(context.text("log-level"), as_json=context.on("log-json"))
     try:

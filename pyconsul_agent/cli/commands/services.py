@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.api.endpoints.agent import LocalAgent, register_call
@@ -16,10 +16,11 @@ from pyconsul_agent.cli.node_operations import NODE_FLAG, submit_node_operation,
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.primitives.hostport import has_closed_bracket, split
 from pyconsul_agent.wire.go.gotypes import parse_int, quote
-
-if TYPE_CHECKING:
-    from pyconsul_agent.config.options import Options
-    from pyconsul_agent.structs.catalog import ServiceDefinition
+lazy from pyconsul_agent.config.options import Options
+lazy from pyconsul_agent.config.secret_files import SecretsNeeded, loaded_secrets
+lazy from pyconsul_agent.config.sources import Sources, load
+lazy from pyconsul_agent.primitives.record import fields, is_record
+lazy from pyconsul_agent.structs.catalog import ServiceDefinition
 
 Body = dict[str, Any]
 
@@ -78,8 +79,6 @@ def _registrations_from_files(context: Context, files: Sequence[str]) -> list[tu
     The agent syncs a service with the token of the request that registered it, and ignores `Token` in the body.
     compat: as in Consul, a plain `token` is therefore without effect here.
     """
-    from pyconsul_agent.config.secret_files import loaded_secrets
-
     options = _load_definitions(context, files, reads_tokens=True)
     file_tokens = loaded_secrets(options.origins)
     registrations = []
@@ -91,9 +90,6 @@ def _registrations_from_files(context: Context, files: Sequence[str]) -> list[tu
 
 def _load_definitions(context: Context, files: Sequence[str], *, reads_tokens: bool) -> Options:
     """Load configuration files for their services, and print the warnings. Raises ConfigError."""
-    from pyconsul_agent.config.secret_files import SecretsNeeded
-    from pyconsul_agent.config.sources import Sources, load
-
     secrets_needed = SecretsNeeded.DEFINITIONS if reads_tokens else SecretsNeeded.NONE
     sources = Sources(paths=tuple(files), environ=context.environ, secrets_needed=secrets_needed)
     options = load(sources, context.make_env().files)
@@ -111,15 +107,11 @@ def to_request_body(definition: ServiceDefinition) -> Body:
 
 def _non_default_fields(value: Any) -> Body:
     """Return the fields of a struct that differ from their defaults."""
-    from pyconsul_agent.primitives.record import fields
-
     rows = [(field.metadata["wire"], getattr(value, field.name), field.default) for field in fields(value)]
     return {name: item for name, item, default in rows if item != default}
 
 
 def _to_request_body(value: Any) -> Any:
-    from pyconsul_agent.primitives.record import is_record
-
     if is_record(value):
         value = _non_default_fields(value)
     if isinstance(value, tuple):

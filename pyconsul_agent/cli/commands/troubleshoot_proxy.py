@@ -10,6 +10,7 @@ from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, SERVERS, Command
 from pyconsul_agent.cli.envoy_admin import EnvoyAdmin, EnvoyConfig, Json, TrafficPath
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
+lazy from pyconsul_agent.tls.issuing import load_certificate
 
 DEFAULT_ADMIN_ADDRESS = "localhost:19000"
 ERROR_CHARACTERS_MAX = 400
@@ -54,8 +55,6 @@ def check_certificates(listing: Json, config: EnvoyConfig, now: datetime) -> Ite
 
 def _active_serial_numbers(config: EnvoyConfig) -> set[int]:
     """Return the serial numbers of the inline certificates in use, or none if one of them cannot be read."""
-    from pyconsul_agent.tls.issuing import load_certificate
-
     try:
         return {load_certificate(text).serial_number for text in config.inline_certificates()}
     except ValueError:

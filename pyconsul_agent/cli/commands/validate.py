@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-import importlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.errors import ConfigError
-
-if TYPE_CHECKING:
-    from pyconsul_agent.config.options import Options
-    from pyconsul_agent.config.validate import ConfigWarning
+lazy from pyconsul_agent.app import preflight
+lazy from pyconsul_agent.config.configure import configure
+lazy from pyconsul_agent.config.keys import with_key_suggestions
+lazy from pyconsul_agent.config.options import Options
+lazy from pyconsul_agent.config.secret_files import SecretsNeeded
+lazy from pyconsul_agent.config.sources import Sources
+lazy from pyconsul_agent.config.validate import ConfigWarning, start_warnings
 
 CANNOT_START_NOTICE = (
     "The configuration is valid, but an agent cannot start with it until you provide the missing items above."
@@ -32,11 +33,6 @@ def validate_options(
     context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str
 ) -> tuple[Options, list[ConfigWarning]]:
     """Return the validated options and their warnings. Files override the `assumed_flags` keys. Raises ConfigError."""
-    from pyconsul_agent.config.configure import configure
-    from pyconsul_agent.config.secret_files import SecretsNeeded
-    from pyconsul_agent.config.sources import Sources
-    from pyconsul_agent.config.validate import ConfigWarning, start_warnings
-
     env = context.make_env()
     sources = Sources(
         list_flags=assumed_flags,
@@ -46,7 +42,6 @@ def validate_options(
         secrets_needed=SecretsNeeded.AVAILABLE,
     )
     options = configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
-    preflight = importlib.import_module("pyconsul_agent.app.preflight")
     preflight.check_options(options, context.environ)
     warnings = [ConfigWarning(text) for text in start_warnings(options)]
     return options, warnings + preflight.preflight_warnings(options, env)
@@ -58,8 +53,6 @@ def _fail_on_config_error() -> Iterator[None]:
     try:
         yield
     except ConfigError as error:
-        from pyconsul_agent.config.keys import with_key_suggestions
-
         raise Failure(f"Config validation failed: {with_key_suggestions(str(error))}") from None
 
 

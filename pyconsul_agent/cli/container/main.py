@@ -7,6 +7,7 @@ import os
 import signal
 import sys
 from collections.abc import Collection, Sequence
+lazy import subprocess
 
 from pyconsul_agent.cli.container.host import DAC_OVERRIDE, Host, mode_permits
 from pyconsul_agent.cli.container.local_config import has_copy, remove_copy, write_copy
@@ -41,8 +42,6 @@ def main(arguments: Sequence[str]) -> int:
 
 def _run_and_remove_copy(plan: StartPlan, host: Host) -> int:
     """Run a command without leaving CONSUL_LOCAL_CONFIG, which may have secrets, in a mounted directory."""
-    import subprocess
-
     try:
         _prepare(plan, host)
         with subprocess.Popen(plan.command) as child:  # noqa: S603 -- the container's own command

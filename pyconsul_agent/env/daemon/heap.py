@@ -11,6 +11,7 @@ import gc
 import sys
 import time
 from collections.abc import Awaitable, Callable, Mapping
+lazy import ctypes
 
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.memory import read_memory_limit, release_freed_memory
@@ -100,8 +101,6 @@ def _map_large_buffers() -> None:
     By default, glibc raises this threshold to 32 MiB as buffers are freed, and then keeps up to 64 MiB of free memory.
     The buffers of finished reads would still count against the memory limit.
     """
-    import ctypes
-
     if sys.platform == "linux" and (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
         mallopt(M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES)
         mallopt(M_TRIM_THRESHOLD, 4 * LARGE_BUFFER_BYTES)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
+lazy from logging.handlers import SysLogHandler
 
 from pyconsul_agent.primitives import patterns
 
@@ -16,8 +17,6 @@ _LEVEL_PATTERN = patterns.pattern(r'\[(TRACE|DEBUG|INFO|WARN|ERR|ERROR)\]\s+|"@l
 
 def facility_number(name: str) -> int | None:
     """Return the number of a facility such as `LOCAL0`, or None if there is no such facility."""
-    from logging.handlers import SysLogHandler  # only for its table: the handler would block when syslog stalls
-
     return SysLogHandler.facility_names.get(name.lower())
 
 

@@ -18,6 +18,10 @@ from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import Any
 
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
+lazy from cryptography.hazmat.primitives.hashes import SHA256
+
 from pyconsul_agent.aio.timeouts import sleep, timeout
 from pyconsul_agent.env import boot_clock, real_time
 from pyconsul_agent.env.embedded import forks
@@ -315,10 +319,6 @@ def _show_real_classes() -> None:
 
 
 def _make_dummy_certificate() -> None:
-    from cryptography import x509
-    from cryptography.hazmat.primitives.asymmetric.ec import SECP256R1, generate_private_key
-    from cryptography.hazmat.primitives.hashes import SHA256
-
     key = generate_private_key(SECP256R1())
     name = x509.Name([])
     date = datetime.datetime(2000, 1, 1)

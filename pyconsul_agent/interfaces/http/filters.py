@@ -8,6 +8,7 @@ from pyconsul_agent.interfaces.http.server.message import HTTPError, Request
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.catalog import NodeService, Weights
 from pyconsul_agent.structs.health import HealthCheck
+lazy from pyconsul_agent.query.bexpr.expression import FilterSyntaxError, compile_filter, parse_filter
 
 ERROR_PREFIX = "Failed to create boolean expression evaluator: "
 DEFAULT_WEIGHTS = Weights(passing=1, warning=1)
@@ -29,8 +30,6 @@ def filter_rows[RowT](request: Request, row_type: type, rows: list[RowT]) -> Col
     text = request.query.get("filter")
     if not text:
         return rows
-    from pyconsul_agent.query.bexpr.expression import compile_filter
-
     try:
         row_filter = compile_filter(text, row_type)
     except ValueError as error:
@@ -49,8 +48,6 @@ def filtered_checks(request: Request, checks: Collection[HealthCheck]) -> Collec
     text = request.query.get("filter")
     if not text:
         return checks
-    from pyconsul_agent.query.bexpr.expression import FilterSyntaxError, compile_filter, parse_filter
-
     try:
         parse_filter(text)
         return compile_filter(text, HealthCheck).select(checks) if checks else checks

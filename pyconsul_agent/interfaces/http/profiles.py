@@ -15,6 +15,8 @@ import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterator
 from itertools import islice
+lazy import cProfile
+lazy import pstats
 
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.interfaces.http.server.message import TEXT, Request, Response, text_response
@@ -75,9 +77,6 @@ class Profiles:
             yield PROFILER_BUSY_ERROR.encode()
             return
         self._is_profiling = True
-        import cProfile
-        import pstats
-
         profile = cProfile.Profile()
         try:
             profile.enable()

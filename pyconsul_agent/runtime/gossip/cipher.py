@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+
+lazy from cryptography.exceptions import InvalidTag
+lazy from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from pyconsul_agent.swim.keyring import Keyring
 from pyconsul_agent.wire.gossip_crypto import NONCE_LENGTH, Cipher, open_packet, seal_packet
 from pyconsul_agent.wire.gossip_stream import StreamReader, wrap_stream
-
-if TYPE_CHECKING:
-    from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 
 class AESCipher:
     """An AES-GCM implementation of `wire.gossip_crypto.Cipher`, with one key of 16, 24 or 32 bytes."""
 
     def __init__(self, key: bytes) -> None:
-        from cryptography.hazmat.primitives.ciphers.aead import AESGCM  # imported only if gossip is encrypted
-
         self._aes: AESGCM = AESGCM(key)
 
     def seal(self, nonce: bytes, plaintext: bytes, aad: bytes) -> bytes:
@@ -27,8 +24,6 @@ class AESCipher:
 
     def open(self, nonce: bytes, ciphertext: bytes, aad: bytes) -> bytes | None:
         """Return the plaintext, or None if authentication fails."""
-        from cryptography.exceptions import InvalidTag
-
         try:
             return self._aes.decrypt(nonce, ciphertext, aad)
         except InvalidTag:

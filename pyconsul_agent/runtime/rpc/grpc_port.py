@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
@@ -16,9 +15,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError
 from pyconsul_agent.runtime.rpc.mux import BUFFERED_BYTES_MAX
 from pyconsul_agent.telemetry.log_limits import ThrottledLog
 from pyconsul_agent.tls.stream import upgrade_to_tls
-
-if TYPE_CHECKING:
-    from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+lazy from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
 
 CONNECTIONS_MAX = 1024
 CONNECTIONS_PER_ADDRESS_MAX = 512

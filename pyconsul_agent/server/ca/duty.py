@@ -6,7 +6,6 @@ The code that issues certificates is imported on first use.
 from __future__ import annotations
 
 from functools import cached_property
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.aio.defects import log_failure
 from pyconsul_agent.aio.tasks import run_until_first_done
@@ -24,10 +23,8 @@ from pyconsul_agent.state.watch import WatchSet
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, duration
 from pyconsul_agent.structs.methods import CONNECT_CA_ROOTS
 from pyconsul_agent.structs.requests import DCSpecificRequest, QueryMeta
-
-if TYPE_CHECKING:
-    from pyconsul_agent.server.ca.authority import Authority
-    from pyconsul_agent.server.ca.signing import CSRSigner
+lazy from pyconsul_agent.server.ca.authority import Authority
+lazy from pyconsul_agent.server.ca.signing import CSRSigner
 
 RETRY_FIRST_S, RETRY_MAX_S = 2.0, 256.0
 REPLICATION_WAIT_S = 5.0
@@ -62,8 +59,6 @@ class CADuty:
     @cached_property
     def authority(self) -> Authority:
         """The component that creates and changes the CA."""
-        from pyconsul_agent.server.ca.authority import Authority
-
         core = self._core
         agreed_time = AgreedTime(core.env.clock, lambda: server_clock_offsets(core.lan), self._log)
         return Authority(self._tables, self._primary, self._http, core.config, core.env, self._log, agreed_time.now_ns)
@@ -71,8 +66,6 @@ class CADuty:
     @cached_property
     def signing(self) -> CSRSigner:
         """The component that signs CSRs."""
-        from pyconsul_agent.server.ca.signing import CSRSigner
-
         return CSRSigner(self.authority, self._tables, self._core.config, self._core.tls.server_name)
 
     @property

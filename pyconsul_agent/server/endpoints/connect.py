@@ -6,7 +6,6 @@ As in Consul, every method returns an error while Connect is disabled.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.errors import RPCError
@@ -30,9 +29,7 @@ from pyconsul_agent.structs.connect_ca import (
 from pyconsul_agent.structs.discovery_chain import DiscoveryChainRequest, DiscoveryChainResponse
 from pyconsul_agent.structs.methods import Empty
 from pyconsul_agent.structs.requests import DCSpecificRequest
-
-if TYPE_CHECKING:
-    from pyconsul_agent.server.ca.duty import CADuty
+lazy from pyconsul_agent.server.ca.duty import CADuty
 
 CONNECT_DISABLED = "Connect must be enabled in order to use this endpoint"
 NO_CA_CONFIG = "no cluster ca config setup"

@@ -30,6 +30,7 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.structs.slices import Steps, filter_in_slices, map_in_slices
+lazy from pyconsul_agent.state.external_checks import Runners, external_checks
 
 HEALTH_FILTERS: Mapping[int, Callable[[str], bool]] = {
     1: lambda status: status != "critical",
@@ -63,7 +64,6 @@ class Health(StoreService):
     @rpc_handler(methods.HEALTH_EXTERNAL_CHECKS)
     def external_checks(self, request: NodeSpecificRequest, *, caller: ResolvedToken) -> Read[IndexedExternalChecks]:
         """List which agents run the checks of all agentless nodes, or of one such node. Never blocks."""
-        from pyconsul_agent.state.external_checks import Runners, external_checks
 
         def query(store: Store, watch: WatchSet) -> Steps[IndexedExternalChecks]:
             rows = yield from external_checks(store, Runners(self._store), request.node)

@@ -18,6 +18,7 @@ from pyconsul_agent.structs.health import CheckServiceNode
 from pyconsul_agent.structs.requests import QuerySource
 from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.wire.msgpack import encode
+lazy from pyconsul_agent.query.bexpr.expression import compile_filter
 
 
 async def propose(
@@ -43,8 +44,6 @@ def filter_rows[RowT](text: str, row_type: type, rows: Sequence[RowT]) -> Steps[
     """Return the rows that match the filter. With no filter, return all rows, or None if empty. Raises RPCError."""
     if not text:
         return tuple(rows) or None
-    from pyconsul_agent.query.bexpr.expression import compile_filter
-
     check_filter(text, row_type)
     try:
         return tuple((yield from compile_filter(text, row_type).select_in_steps(rows)))
@@ -56,8 +55,6 @@ def check_filter(text: str, row_type: type) -> None:
     """Raise RPCError unless `text` is empty or a valid filter for rows of type `row_type`."""
     try:
         if text:
-            from pyconsul_agent.query.bexpr.expression import compile_filter
-
             compile_filter(text, row_type)
     except ValueError as error:
         raise RPCError(f"Failed to create boolean expression evaluator: {error}") from error

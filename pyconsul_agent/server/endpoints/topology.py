@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import ResolvedToken
 from pyconsul_agent.acl.visible import can_see_intention
@@ -21,9 +20,8 @@ from pyconsul_agent.structs.intention import Intention
 from pyconsul_agent.structs.intention_requests import IndexedIntentions, IntentionQueryRequest
 from pyconsul_agent.structs.requests import IndexedServiceList, ServiceSpecificRequest
 from pyconsul_agent.structs.topology import IndexedServiceTopology
-
-if TYPE_CHECKING:
-    from pyconsul_agent.server.ca.duty import CADuty
+lazy from pyconsul_agent.server.ca.duty import CADuty
+lazy from pyconsul_agent.state.topology import UPSTREAM_TABLES, MeshView
 
 
 class Topology(StoreService):
@@ -48,8 +46,6 @@ class Topology(StoreService):
         self, request: ServiceSpecificRequest, *, caller: ResolvedToken
     ) -> IndexedServiceTopology:
         """Return a service's upstreams and downstreams. Fails if there is no CA, because there is then no mesh."""
-        from pyconsul_agent.state.topology import MeshView
-
         name = request.service_name
         if not name:
             raise RPCError("Must provide a service name")
@@ -72,8 +68,6 @@ class Topology(StoreService):
         self, request: ServiceSpecificRequest, store: Store, watch: WatchSet, *, external: bool = False
     ) -> IndexedServiceList:
         """List the services, or `external` destinations, that a service may call. Used by transparent proxies."""
-        from pyconsul_agent.state.topology import UPSTREAM_TABLES, MeshView
-
         if self._ca() is None:
             raise RPCError(CONNECT_DISABLED)
         if not request.service_name:

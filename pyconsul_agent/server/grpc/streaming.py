@@ -9,7 +9,6 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.aio.log import Log
@@ -24,10 +23,13 @@ from pyconsul_agent.structs.methods import OPERATOR_RAFT_TRANSFER_LEADER, Method
 from pyconsul_agent.structs.requests import TransferLeaderRequest
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire import subscribe
-
-if TYPE_CHECKING:
-    from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
-    from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+lazy from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
+lazy from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
+lazy from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
+lazy from pyconsul_agent.runtime.rpc.grpc_transfer import PATH, transfer
+lazy from pyconsul_agent.server.grpc.operator import transfer_leader
+lazy from pyconsul_agent.server.grpc.peering import peering_methods
+lazy from pyconsul_agent.server.grpc.subscribe import Subscriptions
 
 
 class Streaming:
@@ -67,12 +69,6 @@ class Streaming:
     async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         """Serve a connection whose first byte has already been read."""
         if self._server is None:
-            from pyconsul_agent.runtime.rpc.grpc_server import GRPCServer
-            from pyconsul_agent.runtime.rpc.grpc_transfer import PATH
-            from pyconsul_agent.server.grpc.operator import transfer_leader
-            from pyconsul_agent.server.grpc.peering import peering_methods
-            from pyconsul_agent.server.grpc.subscribe import Subscriptions
-
             subscriptions = Subscriptions(
                 self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._is_settled, self._store
             )
@@ -86,8 +82,6 @@ class Streaming:
 
     async def transfer_leader(self, request: TransferLeaderRequest) -> None:
         """Ask the leader, whether pyconsul or Consul, to transfer leadership. Raises RPCError."""
-        from pyconsul_agent.runtime.rpc.grpc_transfer import transfer
-
         assert self._call is not None, "operator requests require an RPC dispatcher"
         rpc_call = self._call(OPERATOR_RAFT_TRANSFER_LEADER, request)
         await transfer(rpc_call, request, self._connections(), lambda: self._servers.server_at(self._leader_address()))
@@ -98,16 +92,12 @@ class Streaming:
         try:
             return await self._call(method, request)
         except UnknownMethod as unknown:
-            from pyconsul_agent.runtime.rpc.grpc_peering import retry_over_grpc
-
             leader = self._servers.server_at(self._leader_address())
             reply: ReplyT = await retry_over_grpc(unknown, method, request, self._connections(), leader)
             return reply
 
     def _connections(self) -> GRPCPool:
         if self._pool is None:
-            from pyconsul_agent.runtime.rpc.grpc_client import GRPCPool
-
             self._pool = GRPCPool(self._dialer, self._clock, self._log)
         return self._pool
 

@@ -10,12 +10,10 @@ from __future__ import annotations
 
 import base64
 import binascii
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from pyconsul_agent.primitives import patterns
-
-if TYPE_CHECKING:  # the blocking client imports this module, and works without msgspec
-    from pyconsul_agent.structs.base import Duration
+lazy from pyconsul_agent.structs.base import Duration
 
 _DURATION_UNITS = {
     "ns": 1,

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import re
 from typing import Any
+lazy import unicodedata
 
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives import patterns
@@ -83,8 +84,6 @@ def _plain_value(value: Value) -> Any:
 
 def describe_character(character: str) -> str:
     """Quote a character. Add the Unicode name of a non-ASCII one, which may be invisible or a look-alike."""
-    import unicodedata
-
     name = "" if character.isascii() else unicodedata.name(character, "")
     return f"{character!r} ({name.lower()})" if name else repr(character)
 

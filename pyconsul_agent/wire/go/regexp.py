@@ -118,7 +118,7 @@ def re2_syntax_error(text: str) -> str | None:
 def _import_re2() -> Any:
     """Return the module, or None on a platform for which it has no wheel."""
     try:
-        import re2
+        import re2  # noqa: PLC0415 - it may be missing
     except ModuleNotFoundError:
         return None
     return re2

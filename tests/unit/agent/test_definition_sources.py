@@ -9,7 +9,6 @@ from hypothesis import HealthCheck, Phase, given, settings
 from hypothesis import strategies as st
 
 from pyconsul_agent.app.compose import Agent
-from pyconsul_agent.cli import http_api
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.sources import Sources
@@ -285,7 +284,7 @@ def cli_register_body(files, monkeypatch):
     """What `services register` sends for the file."""
     bodies = []
     api = SimpleNamespace(perform=lambda failed, call: bodies.append(call.body))
-    monkeypatch.setattr(http_api, "build_api", lambda *_: api)
+    monkeypatch.setattr("pyconsul_agent.cli.command.build_api", lambda *_: api)
     errors = io.StringIO()
     code = main(
         ["services", "register", files.name], out=io.StringIO(), err=errors, environ={},

@@ -11,7 +11,7 @@ import pytest
 from pyconsul_agent.errors import StorageDamaged, StorageError
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.raft.types import HardState
-from pyconsul_agent.runtime.raft import log_space, recovery, set_aside, snapshot_files
+from pyconsul_agent.runtime.raft import recovery, set_aside, snapshot_files
 from pyconsul_agent.runtime.raft.storage import SqliteRaftStorage
 from pyconsul_agent.structs.raft import Configuration, EntryType, LogEntry, LogState, Server, SnapshotMeta
 from tests.support.raft_cluster import Recorder
@@ -96,7 +96,9 @@ def sqlite_error(code):
 
 
 async def test_commits_continue_if_the_disk_is_too_full_to_release_space(tmp_path, monkeypatch):
-    monkeypatch.setattr(log_space, "release_free_pages", failing_with(sqlite_error(sqlite3.SQLITE_FULL)))
+    monkeypatch.setattr(
+        "pyconsul_agent.runtime.raft.storage.release_free_pages", failing_with(sqlite_error(sqlite3.SQLITE_FULL))
+    )
     async with storage_in(tmp_path) as storage:
         await fill(storage)
         await storage.release_space()
@@ -107,7 +109,9 @@ async def test_commits_continue_if_the_disk_is_too_full_to_release_space(tmp_pat
 
 
 async def test_commits_stop_after_an_io_error_while_releasing_space(tmp_path, monkeypatch):
-    monkeypatch.setattr(log_space, "release_free_pages", failing_with(sqlite_error(sqlite3.SQLITE_IOERR)))
+    monkeypatch.setattr(
+        "pyconsul_agent.runtime.raft.storage.release_free_pages", failing_with(sqlite_error(sqlite3.SQLITE_IOERR))
+    )
     async with storage_in(tmp_path) as storage:
         await fill(storage)
         with pytest.raises(StorageError, match="the disk failed"):

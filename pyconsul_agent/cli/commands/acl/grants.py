@@ -12,6 +12,7 @@ from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.wire.go.gotypes import quote
+lazy from pyconsul_agent.wire.go.documents import detect_language, read
 
 Grants = dict[str, list[Row]]
 """Lists of grants, keyed by their field name in the HTTP API."""
@@ -92,8 +93,6 @@ def templates_from_flags(context: Context, name_flag: str, file_flag: str) -> li
 
     `name_flag` selects one by name, with the variables from -var. `file_flag` names a file that defines more.
     """
-    from pyconsul_agent.wire.go.documents import detect_language, read
-
     rows = []
     if name := context.text(name_flag):
         if invalid_vars := [text for text in context.flag_values("var") if ":" not in text]:

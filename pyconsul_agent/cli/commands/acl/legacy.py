@@ -11,6 +11,7 @@ from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.errors import DecodeError
+lazy from pyconsul_agent.acl.translate import translate
 
 TOKEN_SECRET_FLAG = Flag("token-secret", "bool", "Identify the legacy token by its SecretID.")
 
@@ -31,8 +32,6 @@ def rules_of_token(context: Context, name: str, error_prefix: str) -> str:
 
 def translate_legacy_rules(rules: str, error_prefix: str) -> str:
     """Translate legacy rules into policy rules."""
-    from pyconsul_agent.acl.translate import translate
-
     with fail_on_error(f"{error_prefix}Failed to parse rules", DecodeError):
         return translate(rules)
 

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands.acl.shared import Row
+lazy from pyconsul_agent.wire.go import gojson
 
 _ZERO_VALUES = {"Datacenters": None, "Config": None, "Hash": None, "Local": False}
 _TIMESTAMP_PATTERN = re.compile(r"(.+)T([\d:.]+)(?:Z|([+-]\d\d):(\d\d))")
@@ -50,8 +51,6 @@ class Layout(NamedTuple):
 
 def json_text(value: object, indent_width: int = 4) -> str:
     """Return indented JSON, formatted as Go does."""
-    from pyconsul_agent.wire.go import gojson
-
     text = gojson.indent(gojson.dump(value)).decode().rstrip("\n")
     return re.sub(r"(?m)^ +", lambda indent: " " * (len(indent[0]) // 4 * indent_width), text)
 

@@ -31,6 +31,7 @@ from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.removals import report_removed
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.wire.go.gotypes import quote
+lazy from pyconsul_agent.acl.review import lint_policy
 
 FLAG_BY_FIELD = {"Name": "name", "Description": "description", "Datacenters": "valid-datacenter"}
 MISSING_SELECTOR_ERROR = "Must specify either the -id or -name parameters"
@@ -59,8 +60,6 @@ LIST_LAYOUT = Layout("ID Name Description Datacenters Hash CreateIndex ModifyInd
 
 def _show(context: Context, policy: Row) -> None:
     """Print a stored policy, and warn on stderr about rules that may not do what was intended."""
-    from pyconsul_agent.acl.review import lint_policy
-
     DETAIL_LAYOUT.show(context, policy)
     try:
         warnings = lint_policy(policy["Rules"], is_stored=True)

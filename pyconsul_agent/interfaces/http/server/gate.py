@@ -16,6 +16,8 @@ from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, Unk
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, request_secret
 from pyconsul_agent.interfaces.http.server.routes import Route
 from pyconsul_agent.primitives.record import replace
+lazy from pyconsul_agent.structs.acl_methods import TOKEN_READ
+lazy from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
 
 
 class ACLGate:
@@ -128,9 +130,6 @@ class ACLGate:
             return True
 
     async def _is_known_token(self, secret: str, datacenter: str) -> bool:
-        from pyconsul_agent.structs.acl_methods import TOKEN_READ  # agents without ACLs never load these
-        from pyconsul_agent.structs.acl_requests import BY_SECRET, ACLTokenGetRequest
-
         rpc_request = ACLTokenGetRequest(datacenter=datacenter, token_id=secret, token_id_type=BY_SECRET, token=secret)
         try:
             return (await self._caller.call(TOKEN_READ, rpc_request)).token is not None

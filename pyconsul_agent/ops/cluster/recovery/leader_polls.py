@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 from pyconsul_agent.aio.ticks import next_tick
 from pyconsul_agent.aio.timeouts import sleep, timeout
@@ -12,9 +11,7 @@ from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.ops.cluster.recovery.leader_record import LeaderRecord
 from pyconsul_agent.structs.methods import STATUS_LEADER
 from pyconsul_agent.structs.requests import DCSpecificRequest
-
-if TYPE_CHECKING:
-    from pyconsul_agent.server.delegate import ServerDelegate
+lazy from pyconsul_agent.server.delegate import ServerDelegate
 
 POLL_S = 1.0
 CALL_TIMEOUT_S = 1.5
