@@ -13,7 +13,7 @@ from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.flags import Flag
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.pinned_files import pin_program
+from pyconsul_agent.env.package_files import pin_program
 from pyconsul_agent.errors import ConsulError, format_os_error
 from pyconsul_agent.ops.cluster.recovery.stopped_server import Survivor, have_quorum, inspect_data_dir, request_recovery
 from pyconsul_agent.primitives.hostport import split
