@@ -6,12 +6,12 @@ standard input: the process group ID, then increasing deadlines on `env.boot_clo
 
 from __future__ import annotations
 
-import contextlib
 import os
 import select
-import signal
 import time
 
+SIGKILL = 9
+"""POSIX fixes this number. Importing `signal` and `contextlib` would double this program's cost."""
 POLL_INTERVAL_S = 0.1
 """The polling interval. A timer would not count the time during which the machine was suspended."""
 DEADLINE_CLOCK_ID = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
@@ -34,8 +34,10 @@ def main() -> None:
         elif time.clock_gettime(DEADLINE_CLOCK_ID) >= deadline:
             break
     if group:
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(group, signal.SIGKILL)
+        try:
+            os.killpg(group, SIGKILL)
+        except ProcessLookupError:
+            return
 
 
 if __name__ == "__main__":

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.endpoints import command_calls
+from pyconsul_agent.api.endpoints import command_calls, listing_calls
 from pyconsul_agent.api.endpoints.catalog import Catalog
+from pyconsul_agent.api.rows import parse_document
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, NAMESPACE, SERVERS, Command, Context
 from pyconsul_agent.cli.failures import check_max_arguments
 from pyconsul_agent.cli.flags import Flag
@@ -104,7 +105,8 @@ def _fetch_service_tags(context: Context) -> dict[str, set[str]]:
         for service in (response.get("Services") or {}).values():
             tags_by_service.setdefault(service["Service"], set()).update(service.get("Tags") or [])
         return tags_by_service
-    services = read_listing(context, error_prefix, call(Catalog.services, node_meta=_node_meta(context))) or {}
+    list_call = listing_calls.service_tags(parse_document, {}, node_meta=_node_meta(context))
+    services = read_listing(context, error_prefix, list_call) or {}
     return {name: set(tags or []) for name, tags in services.items()}
 
 

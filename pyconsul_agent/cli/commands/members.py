@@ -6,11 +6,12 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.endpoints.agent import MEMBER_STATUSES, LocalAgent
+from pyconsul_agent.api.endpoints import listing_calls
+from pyconsul_agent.api.endpoints.listing_calls import MEMBER_STATUSES
+from pyconsul_agent.api.rows import parse_documents
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
@@ -34,7 +35,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
         if context.wants_json():
             return context.print_error("-format=json requires the HTTP API")
         return legacy.members(context, address, matches_status)
-    list_call = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
+    list_call = listing_calls.members(parse_documents, {"filter": context.text("filter")}, wan=context.on("wan"))
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
     extra_query = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
     members = read_listing(context, "Error retrieving members", list_call.with_query(extra_query))
