@@ -114,6 +114,19 @@ def test_shortcut_writes_match_general_path(secured, fast):
     example(scenario, limits={"kv_max_value_size": 600}, **flags)
 
 
+def test_a_write_of_a_new_length_takes_the_shortcut(fast):
+    async def scenario(site):
+        line = await warm_line(site, fast)
+        for length in (0, 2, 10, 599, 600):
+            assert (await put(line, "a", b"x" * length)).status == 200
+            assert (stored_value(site.leader) or b"", fast) == (b"x" * length, [b"a"])
+            fast.clear()
+        assert (await put(line, "a", b"x" * 601)).status == 413
+        assert not fast
+
+    example(scenario, limits={"kv_max_value_size": 600})
+
+
 @pytest.mark.gate
 def test_each_write_is_authorized_with_current_permissions(fast):
     async def scenario(site):

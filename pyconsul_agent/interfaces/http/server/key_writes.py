@@ -1,7 +1,7 @@
 """The shortcut for `PUT /v1/kv/KEY` (`agent.write_shortcuts`), which turns the request's bytes directly into an RPC.
 
 As in `key_reads`, requests come in few *forms*. A form is everything between the key and the value: parameters and
-headers, including the length. For each form that `RequestCache` can parse, the real handler runs once with a caller
+headers, apart from the length. For each form that `RequestCache` can parse, the real handler runs once with a caller
 that does nothing. That yields templates for the RPC and the responses. The shortcut only accepts keys that no path or
 key rule changes or rejects.
 """
@@ -21,7 +21,7 @@ from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
 from pyconsul_agent.interfaces.http.server.pipeline import Pipeline, Target
 from pyconsul_agent.interfaces.http.server.rendering import render_response
-from pyconsul_agent.interfaces.http.server.request_cache import RequestCache
+from pyconsul_agent.interfaces.http.server.request_cache import BODY_BYTES_MAX, RequestCache
 from pyconsul_agent.interfaces.http.server.routes import Handler
 from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.primitives.record import Record
@@ -38,6 +38,10 @@ _REQUEST_HEAD = re.compile(
     rb"PUT /v1/kv/(%b(?:/%b)*+/?)((?:\?%b(?:&%b)*+)? (?:[^\r]++\r\n)++\r\n)"
     % (_PATH_SEGMENT, _PATH_SEGMENT, _PARAMETER_PATTERN, _PARAMETER_PATTERN)
 )
+_LENGTH = re.compile(rb"\r\ncontent-length: (0|[1-9]\d{0,8})(?=\r\n)", re.IGNORECASE)
+
+type _Form = tuple[bytes, bytes]
+"""The bytes before and after the length. If `_LENGTH` does not match, the first part has everything."""
 
 
 class WritePath(Record):
@@ -50,10 +54,12 @@ class WritePath(Record):
 class _RequestShape(Record):
     """The RPC and response templates for writes with the same parameters and headers.
 
-    `responses` maps each encoded RPC result to the response bytes before and after the date.
+    `length` is that of the sample. `responses` maps each encoded RPC result to the response bytes before and after
+    the date.
     """
 
     sample: Request
+    target: Target
     length: int
     template: WriteTemplate
     responses: Mapping[bytes, tuple[bytes, bytes]]
@@ -83,7 +89,7 @@ class KeyWrites:
         self._cache = cache
         self._date_header = date_header
         self._reload_count = pipeline.reloads
-        self._request_shapes = BoundedCache[bytes, _RequestShape | None](SHAPES_MAX)
+        self._request_shapes = BoundedCache[_Form, _RequestShape | None](SHAPES_MAX)
         """The cached templates by parameters and headers.
 
         None marks a combination that this fast path cannot handle.
@@ -98,23 +104,30 @@ class KeyWrites:
             self._reload_count = self._pipeline.reloads
             self._request_shapes.clear()
         key, head_after_key = head.groups()
-        shape = self._request_shapes.get(head_after_key) or self._cache_shape(data, head_after_key)
-        value = data[head.end() :]
-        if shape is None or len(value) != shape.length:
+        declared = _LENGTH.search(head_after_key)
+        start, end = declared.span(1) if declared else (len(head_after_key),) * 2
+        form = head_after_key[:start], head_after_key[end:]
+        shape = self._request_shapes.get(form) or self._cache_shape(data, form)
+        if shape is None:
             return DECLINED
-        on_reply = partial(self._on_rpc_reply, data, shape, self._pipeline.now(), on_done)
+        value = data[head.end() :]
+        length = int(declared[1]) if declared else shape.length
+        if len(value) != length or length > BODY_BYTES_MAX or not accepts_whole_body(shape.target, length):
+            return DECLINED
+        on_reply = partial(self._on_rpc_reply, data, length, shape, self._pipeline.now(), on_done)
         return PENDING if self._fast_writes.write(encode_write(shape.template, key, value), on_reply) else DECLINED
 
     def _on_rpc_reply(
         self,
         data: bytes,
+        length: int,
         shape: _RequestShape,
         started_at: float,
         on_done: DoneCallback,
         outcome: bytes | RPCError | None,
     ) -> None:
         if outcome is None:
-            on_done(self._for_general_path(data, shape))
+            on_done(self._for_general_path(data, length, shape))
             return
         if isinstance(outcome, bytes) and outcome in shape.responses:
             status = 200
@@ -128,24 +141,26 @@ class KeyWrites:
         self._pipeline.measure(KV_ROUTE, status, started_at, "PUT")
         on_done(self._date_header().join(parts))
 
-    def _for_general_path(self, data: bytes, shape: _RequestShape) -> Head:
+    def _for_general_path(self, data: bytes, length: int, shape: _RequestShape) -> Head:
         head = Head()
-        head.method, head.hosts, head.headers, head.length = "PUT", 1, shape.sample.headers, shape.length
-        head.body.append(data[len(data) - shape.length :])
+        headers = shape.sample.headers
+        if length != shape.length:
+            headers = {**headers, "content-length": str(length)}
+        head.method, head.hosts, head.headers, head.length = "PUT", 1, headers, length
+        head.body.append(data[len(data) - length :])
         head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "PUT")
         return head
 
-    def _cache_shape(self, data: bytes, head_after_key: bytes) -> _RequestShape | None:
-        parsed_request = None if head_after_key in self._request_shapes else self._cache.parse(data)
-        if parsed_request is None or not self._cache.seen_before(head_after_key):
+    def _cache_shape(self, data: bytes, form: _Form) -> _RequestShape | None:
+        parsed_request = None if form in self._request_shapes else self._cache.parse(data)
+        if parsed_request is None or not self._cache.seen_before(b"".join(form)):
             return None
-        return self._request_shapes.put(head_after_key, self._build_shape(*parsed_request))
+        return self._request_shapes.put(form, self._build_shape(*parsed_request))
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         pipeline = self._pipeline
-        length = head.length or 0
         target = pipeline.locate(raw_target, "PUT")
-        if not isinstance(target, Target) or target.query is None or not accepts_whole_body(target, length):
+        if not isinstance(target, Target) or target.query is None or not accepts_whole_body(target, 0):
             return None
         # Templates are shared by all keys and clients, so the sample request has no client address. If
         # `allow_write_http_from` is set, it rejects that request.
@@ -163,7 +178,7 @@ class KeyWrites:
         template = template_of(caller.request)
         if template is None or caller.request.datacenter != self._fast_writes.datacenter:
             return None
-        return _RequestShape(sample_request, length, template, responses)
+        return _RequestShape(sample_request, target, head.length or 0, template, responses)
 
     def _render_response(self, request: Request, response: Response) -> tuple[bytes, bytes]:
         accept_encoding = request.headers.get("accept-encoding", "")
