@@ -6,15 +6,18 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from pyconsul_agent.api.endpoints.agent import MEMBER_STATUSES, LocalAgent
+from pyconsul_agent.api.endpoints import listing_calls
+from pyconsul_agent.api.endpoints.listing_calls import MEMBER_STATUSES
+from pyconsul_agent.api.rows import parse_documents
 from pyconsul_agent.cli.command import CONNECTION, FORMAT_FLAG, LEGACY, PARTITION, Command, Context
 from pyconsul_agent.cli.failures import NOT_AN_AGENT, fail_on_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.cli.http_api import call
 from pyconsul_agent.cli.listings import read_listing
 from pyconsul_agent.cli.tables import columnize
 from pyconsul_agent.cli.terminal import GREEN, RED, YELLOW, colorize, supports_color
 from pyconsul_agent.primitives.hostport import endpoint
+lazy from pyconsul_agent.cli import legacy
+lazy from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
 
 EXIT_NOTHING_TO_SHOW = 2
 COLOR_BY_STATUS = {"alive": GREEN, "leaving": YELLOW, "left": YELLOW, "failed": RED}
@@ -31,10 +34,8 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             )
         if context.wants_json():
             return context.print_error("-format=json requires the HTTP API")
-        from pyconsul_agent.cli import legacy
-
         return legacy.members(context, address, matches_status)
-    list_call = call(LocalAgent.members, wan=context.on("wan"), filter=context.text("filter"))
+    list_call = listing_calls.members(parse_documents, {"filter": context.text("filter")}, wan=context.on("wan"))
     # compat: the `release` parameter adds the `pyconsul` tag of pyconsul agents to the response.
     extra_query = {"segment": context.text("segment"), "release": "1" if context.on("detailed") else ""}
     members = read_listing(context, "Error retrieving members", list_call.with_query(extra_query))
@@ -61,8 +62,6 @@ def _status_matcher(pattern: str) -> Callable[[str], bool]:
     """Return a matcher for -status. The default, which matches everything, avoids importing RE2. Raises Failure."""
     if pattern in ("", ".*"):
         return lambda status: True
-    from pyconsul_agent.wire.go.regexp import BadRegexp, compile_regexp
-
     with fail_on_error("Failed to compile status regexp", BadRegexp):
         return compile_regexp(pattern).matches
 
