@@ -13,7 +13,7 @@ LIST_ROWS_MIN = 128
 ROWS_PER_RUN = 32
 BATCH_BYTES = 128 * 1024
 ROW_MEMORY_FACTOR = 3
-"""The memory of decoded rows for each byte of their encoding. tests/unit/env/test_cache_budget.py measures it."""
+"""The memory of decoded rows for each byte of their encoding. tests/unit/budget/test_cache_budget.py measures it."""
 
 Rows = tuple[Any, ...]
 

@@ -328,7 +328,7 @@ def test_stalled_reader_does_not_grow_memory(agent, undisturbed):
 
 @pytest.mark.parametrize("how", ["FIN", "RST"])
 def test_abandoned_blocking_queries_are_released(agent, undisturbed, how):
-    """That it takes less than a second is shown in virtual time, in tests/unit/http/test_transport.py."""
+    """That it takes less than a second is shown in virtual time, in tests/unit/interfaces/http/test_transport.py."""
     index = agent.get("/v1/kv/x")[0]["ModifyIndex"]
     before = agent.descriptors()
     connections = []

@@ -26,7 +26,7 @@ from pyconsul_agent.wire.peering import PEERING_SERVICE
 from pyconsul_agent.wire.raw_message import RawMessage
 from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.sim.cluster_support import run_example
-from tests.unit.state.fsm_snapshot_support import machine, snapshot_bytes
+from tests.unit.fsm.fsm_snapshot_support import machine, snapshot_bytes
 
 VECTORS = Path(__file__).resolve().parents[3] / "conformance" / "vectors" / "1.16"
 ROOT = "8a1cf1a0-0000-4000-8000-000000000001"

@@ -7,7 +7,7 @@ import pytest
 
 from tests.sim.dns_support import DNS_PORT, query_dns
 from tests.sim.single import register, send, with_agents
-from tests.unit.state.fsm_opaque_support import EAST, proto
+from tests.unit.fsm.fsm_opaque_support import EAST, proto
 
 MESH = {"connect": {"enabled": True}}
 

@@ -34,7 +34,7 @@ from pyconsul_agent.structs.requests import (
     ServiceSpecificRequest,
 )
 from pyconsul_agent.wire.msgpack import encode
-from tests.unit.http.bench import SilentLog
+from tests.unit.interfaces.http.bench import SilentLog
 from tests.unit.server.blocking_support import run
 
 WEB = ServiceSpecificRequest(datacenter="dc1", service_name="web", use_cache=True)

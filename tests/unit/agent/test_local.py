@@ -21,7 +21,7 @@ from pyconsul_agent.structs.requests import (
     RegisterRequest,
 )
 from tests.support.loops import run_sim
-from tests.unit.http.bench import SilentLog
+from tests.unit.interfaces.http.bench import SilentLog
 
 INFO = NodeInfo("n1", "id-1", "10.0.0.1", "dc1", {"lan": "10.0.0.1"}, {"a": "b"})
 NODE = Node(id="id-1", node="n1", address="10.0.0.1", tagged_addresses={"lan": "10.0.0.1"}, meta={"a": "b"})

@@ -15,7 +15,7 @@ from pyconsul_agent.env.real import real_env
 from pyconsul_agent.interfaces.ipc.handlers import Handlers
 from pyconsul_agent.interfaces.ipc.server import IPCServer
 from pyconsul_agent.wire import ipc
-from tests.unit.agent.ipc_support import Agent
+from tests.unit.interfaces.ipc.ipc_support import Agent
 
 COMMANDS = {"members", "join", "leave", "force-leave", "info", "reload", "keyring"}
 OTHER_ORDER = {"consul-0.5.2/members-detailed", "consul-0.5.2/members-after-client-left"}

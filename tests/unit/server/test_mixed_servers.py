@@ -24,7 +24,7 @@ from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest, 
 from pyconsul_agent.structs.txn import TxnOp, TxnServiceOp
 from pyconsul_agent.wire.config_entry import unpack_request
 from pyconsul_agent.wire.msgpack import pack, unpack
-from tests.unit.state.fsm_snapshot_support import snapshot_bytes
+from tests.unit.fsm.fsm_snapshot_support import snapshot_bytes
 from tests.unit.state.versioned_support import FEATURES, Follower
 
 CONSUL = SimpleNamespace(name="c", build=(1, 10, 11), is_ours=False)

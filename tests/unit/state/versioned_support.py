@@ -8,7 +8,7 @@ from pyconsul_agent.structs.commands import CommandType
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.msgpack import pack
 from pyconsul_agent.wire.snapshot_records import iter_records
-from tests.unit.state.fsm_snapshot_support import machine, snapshot_bytes
+from tests.unit.fsm.fsm_snapshot_support import machine, snapshot_bytes
 
 FEATURES = (system.VIRTUAL_IPS, system.GATEWAY_VIRTUAL_IPS)
 NATIVE = {"Connect": {"Native": True}}
