@@ -150,23 +150,23 @@ class Bench:
             rpc_catalog.Catalog(store, proposer, blocking, sorter, lambda: [datacenter]),
             rpc_health.Health(store, blocking, sorter),
             KeyValues(store, proposer, blocking, lambda: 0.0, ready=lambda: True),
-            Sessions(store, proposer, blocking, SessionTimers(), now=lambda: 0.0, uuid=self.uuid, ttl_min_s=ttl),
+            Sessions(store, proposer, blocking, SessionTimers(), now=lambda: 0.0, new_uuid=self.uuid, ttl_min_s=ttl),
             Txn(store, proposer, blocking, lambda: 0.0, ready=lambda: True),
             self.coordinates,
             AutopilotOperator(store, proposer, blocking, dict),
             PreparedQueries(
-                store, proposer, blocking, sorter, datacenter=datacenter, draw=random.Random(1), uuid=self.uuid,
+                store, proposer, blocking, sorter, datacenter=datacenter, random=random.Random(1), new_uuid=self.uuid,
                 other_datacenters=list, remote=remote, tokens=UnrestrictedResolver(), log=log,
             ),
             rpc_config.ConfigEntries(
-                store, proposer, blocking, prove=leadership.verify, connect_enabled=connect_enabled
+                store, proposer, blocking, verify_leadership=leadership.verify, connect_enabled=connect_enabled
             ),
             rpc_connect.DiscoveryChains(store, blocking, datacenter=datacenter, ca=lambda: ca),
             rpc_connect.ConnectCA(store, blocking, ca=lambda: ca),
             FederationStates(store, proposer, blocking),
             rpc_intention.Intentions(
                 store, proposer, blocking,
-                uuid=self.uuid, wall_ns=lambda: 0, connect_enabled=connect_enabled, default_allow=True,
+                new_uuid=self.uuid, wall_ns=lambda: 0, connect_enabled=connect_enabled, default_allow=True,
             ),
         )  # fmt: skip
 

@@ -1,8 +1,8 @@
-"""The contract of the fast path for simple reads ("plain reads"), which skips their handler, and why it is safe.
+"""The contract of the shortcut for simple reads ("plain reads"), which skips their handler, and why it is safe.
 
 A *plain read* is a single RPC read in this datacenter that does not block and does not use the agent's cache. Only a
 read of a single key may be `consistent`. Its HTTP or DNS response is a pure function of the request and the reply. The
-general path (a job that calls `Caller.call`) defines every response, and handles whatever the fast path cannot
+general path (a job that calls `Caller.call`) defines every response, and handles whatever the shortcut cannot
 reproduce exactly.
 
 1. **On a server that may serve the read** (a leader within its lease, or any server for a stale read), a key is served
@@ -35,8 +35,8 @@ from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback, is_plain_read
 
 
-class ReadFastPath(Protocol):
-    """The read fast path, implemented by both server and client nodes."""
+class ReadShortcuts(Protocol):
+    """The read shortcut, implemented by both server and client nodes."""
 
     datacenter: str
 
@@ -63,7 +63,7 @@ class ReadFastPath(Protocol):
 
 
 class NeedsGeneralPath(Exception):
-    """Raised when a request cannot use the fast path and needs the general handler."""
+    """Raised when a request cannot use the shortcut and needs the general handler."""
 
 
 class _SuspendedCall:
@@ -92,16 +92,16 @@ SUSPENDING_CALLER = _SuspendingCaller()
 class ReceivedReply:
     """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
 
-    def __init__(self, data: bytes, fast_path: ReadFastPath, servers: Caller) -> None:
-        self._reply_data: bytes | None = data
-        self._reads = fast_path
-        self._server_caller = servers
+    def __init__(self, reply_data: bytes, shortcut: ReadShortcuts, server_caller: Caller) -> None:
+        self._reply_data: bytes | None = reply_data
+        self._shortcut = shortcut
+        self._server_caller = server_caller
 
     async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
         data, self._reply_data = self._reply_data, None
         if data is None:
             return await self._server_caller.call(method, request)
-        return await self._reads.decode(method, request, data)
+        return await self._shortcut.decode(method, request, data)
 
 
 def decode_outcome[ReplyT](method: Method[Any, ReplyT], outcome: bytes | RPCError) -> ReplyT | RPCError:
@@ -119,10 +119,10 @@ class PlainRead[ResultT]:
 
     __slots__ = ("_body", "_start_handler", "_suspended_handler", "method", "request")
 
-    def __init__(self, start: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
-        """Run the handler, by calling `start`, up to its RPC. Raises NeedsGeneralPath, or what the handler raises."""
-        self._start_handler = start
-        handler = start().__await__()
+    def __init__(self, start_handler: Callable[[], Awaitable[ResultT]], datacenter: str) -> None:
+        """Run the handler up to its RPC. Raises NeedsGeneralPath, or what the handler raises."""
+        self._start_handler = start_handler
+        handler = start_handler().__await__()
         call = next(handler, None)
         if not isinstance(call, _SuspendedCall) or not is_plain_read(call.method, call.request, datacenter):
             handler.close()

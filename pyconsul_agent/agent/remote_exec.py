@@ -161,9 +161,9 @@ class RemoteExec:
         node: str,
         datacenter: str,
         token: Callable[[], str],
-        temporary: Callable[[], str],
+        make_temp_path: Callable[[], str],
     ) -> None:
-        """Create the handler. `temporary` returns a new file name for a script."""
+        """Create the handler. `make_temp_path` returns a new file name for a script."""
         self._caller = caller
         self._process = process
         self._files = files
@@ -171,7 +171,7 @@ class RemoteExec:
         self._node = node
         self._datacenter = datacenter
         self._token = token
-        self._make_temp_path = temporary
+        self._make_temp_path = make_temp_path
         self._running_count = 0
 
     async def run(self, event: Event) -> None:

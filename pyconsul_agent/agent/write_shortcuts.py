@@ -23,13 +23,13 @@ from typing import Protocol
 from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 
 
-class WriteFastPath(Protocol):
-    """The write fast path, implemented by both server and client nodes."""
+class WriteShortcuts(Protocol):
+    """The write shortcut, implemented by both server and client nodes."""
 
     datacenter: str
 
     def is_open(self) -> bool:
-        """Return whether the fast path currently accepts simple KV writes."""
+        """Return whether the shortcut currently accepts simple KV writes."""
 
     def write(self, body: bytes, on_reply: ReplyCallback) -> bool:
         """Start a `KVS.Apply` call with this encoded request. Return False if nothing was done.

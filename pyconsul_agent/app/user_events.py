@@ -19,7 +19,7 @@ class UserEventHandler:
 
     def __init__(self, events: Events, start_remote_exec: Callable[[Event], object] | None, log: Log) -> None:
         self._events = events
-        self._remote_exec = start_remote_exec
+        self._start_remote_exec = start_remote_exec
         self._log = log
 
     def handle(self, event: UserEvent) -> None:
@@ -40,7 +40,7 @@ class UserEventHandler:
             self._log.debug("new event", event_name=new_event.name, event_id=new_event.id)
 
     def _on_remote_exec(self, event: Event) -> None:
-        if self._remote_exec is None:
+        if self._start_remote_exec is None:
             self._log.info("ignoring remote exec event, disabled.", event_id=event.id)
         else:
-            self._remote_exec(event)
+            self._start_remote_exec(event)

@@ -35,7 +35,7 @@ class ReadCache[KeyT: Hashable, ValueT]:
     """A least-recently-used cache that is bounded by a shared budget, and that releases idle entries.
 
     Ask `admits` before adding a key, so that requests that never repeat do not evict those that do.
-    With `may_restart`, one request may ask twice in a row, as when a fast path falls back. That counts once.
+    With `may_restart`, one request may ask twice in a row, as when a shortcut falls back. That counts once.
     """
 
     def __init__(self, budget: CacheBudget, *, may_restart: bool = False) -> None:

@@ -76,24 +76,24 @@ class AutoEncrypt:
         dialer: ServerDialer,
         resolver: Resolver,
         clock: Clock,
-        rng: random.Random,
+        random: random.Random,
         log: Log,
-        install_certificate: Callable[[IssuedCertificate], None],
+        on_certificate: Callable[[IssuedCertificate], None],
         token: Callable[[], str] = lambda: "",
         members: Callable[[], Sequence[Member]] = tuple,
-        find: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
+        resolve_addresses: Callable[[Sequence[str]], Awaitable[Sequence[str]]] | None = None,
     ) -> None:
-        """Create the renewer. `find` resolves cloud auto-join strings to addresses, or raises NetError."""
-        self._resolve_addresses = find
+        """Create the renewer. `resolve_addresses` resolves cloud auto-join strings to addresses, or raises NetError."""
+        self._resolve_addresses = resolve_addresses
         self._members = members
         self._token = token
         self._certificate_request = certificate_request
         self._dialer = dialer
         self._resolver = resolver
         self._clock = clock
-        self._random = rng
+        self._random = random
         self._log = log
-        self._on_certificate = install_certificate
+        self._on_certificate = on_certificate
         self._expires_at_s = 0.0
         self._renew_at = 0.0
         self._signer_key_id = self._root_id = ""

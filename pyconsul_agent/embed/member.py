@@ -46,8 +46,8 @@ def check_descriptors(name: str) -> None:
 class Member:
     """Manages one agent across restarts. Methods must run on the agents' loop, but any thread may read attributes."""
 
-    def __init__(self, config: Mapping[str, Any], faults: Faults, *, expect: int = 0) -> None:
-        """Store the configuration. `expect` is the number of servers for a server in a `Cluster`, and otherwise 0."""
+    def __init__(self, config: Mapping[str, Any], faults: Faults, *, expected_servers: int = 0) -> None:
+        """Store the configuration. `expected_servers` is 0, except for a server in a `Cluster`."""
         self.config = {"node_name": NAME, **to_json_types(config)}
         self.faults = faults
         self.machine = Machine(self.name, faults)
@@ -59,7 +59,7 @@ class Member:
         self.log: deque[str] = deque()
         self.instance: Instance | None = None
         self._stopping_instance: Instance | None = None
-        self._expected_servers = expect
+        self._expected_servers = expected_servers
         self._cleanup_task: asyncio.Task[None] | None = None
         self._stop_reason = "has not been started"
 

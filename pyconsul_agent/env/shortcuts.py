@@ -1,4 +1,4 @@
-"""The on/off switch for the HTTP, DNS and RPC fast paths (docs/internals/decisions/0016-plain-reads.md)."""
+"""The on/off switch for the HTTP, DNS and RPC shortcuts (docs/internals/decisions/0016-plain-reads.md)."""
 
 from __future__ import annotations
 
@@ -8,5 +8,5 @@ ENV_VAR = "PYCONSUL_SHORTCUTS"
 
 
 def has_shortcuts(environ: Mapping[str, str]) -> bool:
-    """Return whether the fast paths are enabled. If not, every request takes the general path."""
+    """Return whether the shortcuts are enabled. If not, every request takes the general path."""
     return environ.get(ENV_VAR, "").lower() not in ("0", "false", "no", "off")

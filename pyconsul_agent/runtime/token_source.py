@@ -54,12 +54,12 @@ class TokenSource:
         *,
         datacenter: str,
         source_datacenter: str,
-        copies: ReplicatedACLs | None = None,
+        replicated_copies: ReplicatedACLs | None = None,
         allow_stale: bool = True,
     ) -> None:
         """Create a source that resolves permissions for `datacenter`.
 
-        Anything that is not in `copies` is fetched from the datacenter named by `source_datacenter`.
+        Anything that is not in `replicated_copies` is fetched from the datacenter named by `source_datacenter`.
         """
         self._call = call
         self._allow_stale = allow_stale
@@ -67,7 +67,7 @@ class TokenSource:
         self._clock = clock
         self._datacenter = datacenter
         self._source_datacenter = source_datacenter
-        self._replicated_copies = copies
+        self._replicated_copies = replicated_copies
         self._policies: RowCache[ACLPolicy] = RowCache(settings.policy_ttl_s)
         self._roles: RowCache[ACLRole] = RowCache(settings.role_ttl_s)
 

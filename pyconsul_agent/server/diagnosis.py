@@ -204,13 +204,13 @@ class LeaderWatch:
 
     def __init__(
         self,
-        read_inputs: Callable[[], DiagnosisInputs],
+        collect_inputs: Callable[[], DiagnosisInputs],
         clock: Clock,
         log: Log,
         divergence: Callable[[], tuple[str, ...]] = tuple,
     ) -> None:
         self._divergence = divergence
-        self._collect_inputs = read_inputs
+        self._collect_inputs = collect_inputs
         self._clock = clock
         self._log = log
         self._leaderless_since = clock.monotonic()

@@ -52,7 +52,7 @@ class ServerGauges:
         self._raft = raft
         self._store = store
         self._members = members
-        self._sessions = session_count
+        self._session_count = session_count
         self._datacenter = datacenter
         self._last_commit_index = 0
 
@@ -89,7 +89,7 @@ class ServerGauges:
         yield "raft.peers", len(raft.configuration()[0].servers), {}
         yield "server.isLeader", float(raft.is_leader), {}
         if raft.is_leader:
-            yield "session_ttl.active", self._sessions(), {}
+            yield "session_ttl.active", self._session_count(), {}
 
     def _state_gauges(self) -> Iterator[Gauge]:
         tables = self._store().tables

@@ -36,14 +36,14 @@ class Cluster(Protocol):
 class ContainerNetwork:
     """Assigns addresses to containers.
 
-    Each gets the lowest free address or, with `fresh_addresses`, one that has never been used. With `dns_names`, node
-    names resolve in DNS.
+    Each gets the lowest free address or, with `uses_fresh_addresses`, one that has never been used. With
+    `has_dns_names`, node names resolve in DNS.
     """
 
-    def __init__(self, cluster: Cluster, *, fresh_addresses: bool = False, dns_names: bool = True) -> None:
+    def __init__(self, cluster: Cluster, *, uses_fresh_addresses: bool = False, has_dns_names: bool = True) -> None:
         self._network = cluster.world.network
-        self._uses_fresh_addresses = fresh_addresses
-        self._has_dns_names = dns_names
+        self._uses_fresh_addresses = uses_fresh_addresses
+        self._has_dns_names = has_dns_names
         self._host_numbers = itertools.count(FIRST_HOST_NUMBER)
         self._nodes_by_host_number: dict[int, Node] = {}
 

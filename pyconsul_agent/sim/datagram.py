@@ -19,14 +19,14 @@ class SimDatagrams:
     """A simulated UDP socket that implements `env.base.Datagrams`."""
 
     def __init__(
-        self, network: Network, host: SimHost, local: Address, receive: Callable[[bytes, Address], None]
+        self, network: Network, host: SimHost, local_address: Address, on_datagram: Callable[[bytes, Address], None]
     ) -> None:
         self.host = host
         self.owner = CURRENT_OWNER.get()
         self.dropped = 0
         self._network = network
-        self._local_address = local
-        self._on_datagram = receive
+        self._local_address = local_address
+        self._on_datagram = on_datagram
         self._context = contextvars.copy_context()
         self._inbox: deque[tuple[bytes, Address]] = deque()
         self._drain_scheduled = False

@@ -58,7 +58,7 @@ async def request(
 
 
 def encode(host: str, method: str, path: str, body: bytes = b"", *, token: str = "", keep_alive: bool = False) -> bytes:
-    """Encode an HTTP request. Agents use their fast path only for `keep_alive` requests."""
+    """Encode an HTTP request. Agents use their shortcut only for `keep_alive` requests."""
     head = f"{method} {path} HTTP/1.1\r\nHost: {host}\r\n"
     head += "" if keep_alive else "Connection: close\r\n"
     head += "" if keep_alive and method == "GET" and not body else f"Content-Length: {len(body)}\r\n"

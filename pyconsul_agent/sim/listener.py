@@ -25,14 +25,19 @@ class SimListener:
     """A simulated listening socket that implements `env.base.Listener`."""
 
     def __init__(
-        self, network: Network, host: SimHost, local: Address, factory: ProtocolFactory, tls: ssl.SSLContext | None
+        self,
+        network: Network,
+        host: SimHost,
+        local_address: Address,
+        protocol_factory: ProtocolFactory,
+        tls: ssl.SSLContext | None,
     ) -> None:
         self.host = host
         self.owner = CURRENT_OWNER.get()
         self.backlog = 0
         self._network = network
-        self._local_address = local
-        self._protocol_factory = factory
+        self._local_address = local_address
+        self._protocol_factory = protocol_factory
         self._tls = tls
         self._context = contextvars.copy_context()
         self._closed = False

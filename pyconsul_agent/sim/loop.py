@@ -87,11 +87,11 @@ class SimTask[T](asyncio.Task[T]):
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """The virtual-time event loop. `rng` determines ordering and job delays, and `digest` hashes each fired timer."""
+    """The virtual-time event loop. `random` decides order and job delays, and `digest` hashes each fired timer."""
 
     def __init__(
         self,
-        rng: random.Random,
+        random: random.Random,
         *,
         shuffle: bool = False,
         steps_max: int = STEPS_MAX,
@@ -103,7 +103,7 @@ class SimLoop(asyncio.BaseEventLoop):
         self.postpone_probability = 0.0
         """The fraction of task steps that are postponed. Other callbacks keep their order."""
         self.digest = hashlib.sha256()
-        self._random = rng
+        self._random = random
         self._shuffle = shuffle
         self._steps_max = steps_max
         self._time_limit = START_S + time_max_s

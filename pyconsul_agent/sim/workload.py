@@ -25,7 +25,7 @@ CONSISTENCY_MODES = ("default", "consistent", "stale")
 SESSION_TTL_S = 10
 WATCH_WAIT_S = 2
 GENERAL_PATH_EVERY = 5
-"""One in this many requests sends `Connection: close`, which forces the general path instead of the fast path."""
+"""One in this many requests sends `Connection: close`, which forces the general path instead of the shortcut."""
 
 
 class WorkloadOptions(Record, kw_only=True):
@@ -70,7 +70,7 @@ class Workload:
         cluster: Cluster,
         applied_log: AppliedLog,
         options: WorkloadOptions,
-        rng: random.Random,
+        random: random.Random,
         *,
         ip: str = "10.0.0.101",
     ) -> None:
@@ -78,7 +78,7 @@ class Workload:
         self._cluster = cluster
         self._applied_log = applied_log
         self._options = options
-        self._random = rng
+        self._random = random
         self._running = True
         self._known_indexes: dict[str, int] = {}
         self._env: Env
@@ -223,10 +223,10 @@ class Workload:
 class _Worker:
     """One simulated client, with its session, lock and last seen indexes."""
 
-    def __init__(self, workload: Workload, number: int, rng: random.Random) -> None:
+    def __init__(self, workload: Workload, number: int, random: random.Random) -> None:
         self._workload = workload
         self._number = number
-        self._random = rng
+        self._random = random
         self._count = 0
         self._modify_indexes: dict[str, int] = {}
         self._query_indexes: dict[str, int] = {}
@@ -243,13 +243,13 @@ class _Worker:
 
     def _next_value(self) -> str:
         self._count += 1
-        return f"{self._number}.{self._count:03}"  # fixed length, so that the fast path can learn the request's shape
+        return f"{self._number}.{self._count:03}"  # fixed length, so that the shortcut can learn the request's shape
 
     def _new_operation(self, node: Node, kind: str, key: str = "", value: str = "") -> Operation:
         return Operation(number=0, worker=self._number, node=node.name, f=kind, key=key, value=value)
 
     async def _put(self, node: Node) -> None:
-        if self._count % 2:  # only a server that considers itself leader uses the write fast path
+        if self._count % 2:  # only a server that considers itself leader uses the write shortcut
             node = self._random.choice(
                 [candidate for candidate in self._workload.nodes if candidate.is_leader] or [node]
             )

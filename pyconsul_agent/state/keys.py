@@ -18,7 +18,7 @@ _UUID_PATTERN = pattern(r"[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 @lru_cache(maxsize=UUID_CACHE_SIZE)  # one write with a lock needs its session's key up to three times
 def uuid_key(text: str) -> bytes:
     """Convert a UUID to a key. Raises ValueError with Consul's messages, such as "UUID must be 36 characters"."""
-    if _UUID_PATTERN.fullmatch(text):  # fast path: the code below takes four times as long
+    if _UUID_PATTERN.fullmatch(text):  # shortcut: the code below takes four times as long
         return bytes.fromhex(text.replace("-", ""))
     if len(text.encode("utf-8", "surrogateescape")) != 36:
         raise ValueError("UUID must be 36 characters")

@@ -160,7 +160,7 @@ class LogStream:
         role: Role = "server",
         held: bool = False,
         write_warning: Callable[[str], None] | None = None,
-        zone: tzinfo | None = None,
+        time_zone: tzinfo | None = None,
     ) -> None:
         self.format = format
         self.level = self.threshold = level
@@ -174,7 +174,7 @@ class LogStream:
         self._write = write
         self._write_warning = write_warning or write
         self._wall_ns = wall_ns
-        self._time_zone = zone
+        self._time_zone = time_zone
         self._held: deque[Record] | None = deque() if held else None
         self._backlog: deque[Record] = deque(maxlen=BACKLOG_RECORDS_MAX)
         self._monitors: list[Monitor] = []
@@ -201,7 +201,7 @@ class LogStream:
     def for_another_thread(self) -> LogStream:
         """Return a stream that writes to the current outputs at once, without the monitors, which need the loop."""
         stream = LogStream(
-            write=self._write, wall_ns=self._wall_ns, format=self.format, role=self.role, zone=self._time_zone
+            write=self._write, wall_ns=self._wall_ns, format=self.format, role=self.role, time_zone=self._time_zone
         )
         stream._extra_sinks = list(self._extra_sinks)
         return stream

@@ -137,12 +137,12 @@ class RPCMeter:
             self._own_failure_counter.add_ones(count)
 
     def record_own_reads(self, count: int, failed: bool) -> None:
-        """Record `count` local fast-path reads on a server. Equivalent to `record_own_call` plus `record_request`."""
+        """Record `count` local shortcut reads on a server. Equivalent to `record_own_call` plus `record_request`."""
         self.record_own_calls(count, failed)
         self._reads(count, failed)
 
     def record_network_reads(self, count: int, failed: bool) -> None:
-        """Record `count` fast-path reads received over the network.
+        """Record `count` shortcut reads received over the network.
 
         Equivalent to `record_network_call` plus `record_request`.
         """

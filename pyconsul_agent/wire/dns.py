@@ -152,7 +152,7 @@ class Query(BaseRecord):
     cls: int
     edns: Edns | None = None
     question: bytes = b""
-    """The raw question section, if the query was parsed on the fast path."""
+    """The raw question section, if the query was parsed on the shortcut."""
 
 
 class Message(MutableRecord):
@@ -203,7 +203,7 @@ def parse_query(data: bytes) -> Query | bytes | None:
 
 
 def parse_simple_query(data: bytes) -> Query | None:
-    """Parse a query on the fast path: one question with a plain name, and at most an OPT record. Else return None."""
+    """Parse a query on the shortcut: one question with a plain name, and at most an OPT record. Else return None."""
     match = _SIMPLE_QUERY_PATTERN.fullmatch(data)
     if match is None:
         return None
@@ -460,7 +460,7 @@ def pack(message: Message, *, compress: bool = True) -> bytes:
 def pack_reply(
     query: Query, flags: int, answers: Sequence[Record], authority: Sequence[Record], additional: Sequence[Record]
 ) -> bytes:
-    """Encode a compressed reply to a fast-path query, copying its question section. Raises CannotPack."""
+    """Encode a compressed reply to a shortcut query, copying its question section. Raises CannotPack."""
     packet = bytearray(
         _HEADER_STRUCT.pack(query.id, flags, 1, len(answers), len(authority), len(additional)) + query.question
     )
@@ -485,7 +485,7 @@ def pack_reply(
 
 
 def _compression_table(query: Query) -> dict[str, int]:
-    """Return the compression table that `_write_name` would have built for a fast-path question."""
+    """Return the compression table that `_write_name` would have built for a shortcut question."""
     name_offsets = {}
     name = query.name or "."
     offset = 0

@@ -162,8 +162,8 @@ class MessageReader[HeaderT]:
     queries.
     """
 
-    def __init__(self, header: type[HeaderT], *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
-        self._header_type = header
+    def __init__(self, header_type: type[HeaderT], *, body_bytes_max: int = BODY_BYTES_MAX) -> None:
+        self._header_type = header_type
         self._body_bytes_max = body_bytes_max
         self._unpacker: msgpack.Unpacker | None = None
         self._buffer = bytearray()

@@ -278,7 +278,7 @@ class MapOf(Field):
 
     def __init__(self, number: int, name: str, inner_field: Field, zero_value: Any) -> None:
         super().__init__(number, name)
-        self._inner = inner_field
+        self._inner_field = inner_field
         self._zero_value = zero_value
 
     def write(self, value: Any) -> bytes:
@@ -286,7 +286,7 @@ class MapOf(Field):
         for key in sorted(value or ()):
             name = bytes_field(1, key.encode("utf-8", "surrogateescape"))
             # Go always writes both fields of a map entry, even if they are empty.
-            item = self._inner.write(value[key]) or bytes_field(2, b"")
+            item = self._inner_field.write(value[key]) or bytes_field(2, b"")
             entries.append(bytes_field(self.number, name + item))
         return b"".join(entries)
 
@@ -296,9 +296,9 @@ class MapOf(Field):
             if kind == BYTES and number == 1:
                 entry["key"] = inner_value.decode("utf-8", "surrogateescape")
             elif kind == BYTES and number == 2:
-                entry.pop(self._inner.name, None)
-                self._inner.decode_into(entry, inner_value, budget, depth + 1)
-        item = entry.get(self._inner.name, self._zero_value)
+                entry.pop(self._inner_field.name, None)
+                self._inner_field.decode_into(entry, inner_value, budget, depth + 1)
+        item = entry.get(self._inner_field.name, self._zero_value)
         target.setdefault(self.name, {})[entry.get("key", "")] = tuple(item) if isinstance(item, list) else item
 
 

@@ -35,7 +35,7 @@ def build_noting_unknown[T](struct_type: type[T], value: Any, *, lost_only: bool
     """
     try:
         try:
-            return build_strictly(struct_type, value), ()  # fast path: nearly every message needs only one pass
+            return build_strictly(struct_type, value), ()  # shortcut: nearly every message needs only one pass
         except MayLoseFields:
             return build(struct_type, value), _unknown_fields(struct_type, value, lost_only)
     except RecursionError:

@@ -44,12 +44,15 @@ class OutboundListener:
     """
 
     def __init__(
-        self, snapshot: ProxySnapshot, add_resource: Callable[[str, Document], None], report: Callable[[str], None]
+        self,
+        snapshot: ProxySnapshot,
+        add_resource: Callable[[str, Document], None],
+        report_problem: Callable[[str], None],
     ) -> None:
         self._snapshot = snapshot
         self._service = snapshot.service
-        self._add = add_resource
-        self._report_problem = report
+        self._add_resource = add_resource
+        self._report_problem = report_problem
         self._address_owners: dict[tuple[str, int], str] = {}
         """The upstream that has claimed each address and port. Port 0 means all ports."""
         self._address_chains: list[Document] = []
@@ -88,7 +91,7 @@ class OutboundListener:
         for service, ips in sorted(ips_by_service.items()):
             if addresses := self._claim_ips(service, ips):
                 cluster = self._direct_cluster(newest_by_address[ips[0]][1])
-                self._add(CLUSTERS, cluster)
+                self._add_resource(CLUSTERS, cluster)
                 prefix = stat_names.service_prefix(service, self._snapshot.datacenter)
                 forward = listeners.tcp_filter(self._service, prefix, cluster["name"])
                 self._address_chains.append(_chain_for_addresses(addresses, [forward]))
@@ -101,8 +104,8 @@ class OutboundListener:
         ).items():
             if not self._is_claimed_by(f"{egress_target.name} (destination)", _normalize_ip(address) or address, port):
                 continue
-            self._add(CLUSTERS, egress.cluster(self._snapshot, egress_target, name))
-            self._add(ENDPOINTS, egress.endpoints(egress_target, name, self._report_problem))
+            self._add_resource(CLUSTERS, egress.cluster(self._snapshot, egress_target, name))
+            self._add_resource(ENDPOINTS, egress.endpoints(egress_target, name, self._report_problem))
             if egress_target.protocol in HTTP_PROTOCOLS:
                 self._http_hosts.setdefault(port, []).append((address, name))
                 self._http_protocols.setdefault(port, egress_target.protocol)
@@ -135,7 +138,7 @@ class OutboundListener:
         listener = listeners.listener(self._service, OUTBOUND, elements.address(LOOPBACK, port), "OUTBOUND", chains)
         listener |= _inspector_fields(port_chains)
         if passes_through:
-            self._add(CLUSTERS, _original_dst_cluster(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
+            self._add_resource(CLUSTERS, _original_dst_cluster(PASS_THROUGH, elements.CONNECT_TIMEOUT_NS))
             forward = listeners.tcp_filter(self._service, f"upstream.{PASS_THROUGH}", PASS_THROUGH)
             listener["default_filter_chain"] = {"filters": [forward]}
         return listener
@@ -161,7 +164,7 @@ class OutboundListener:
 
     def _http_chain(self, port: int) -> Document:
         name = egress.server_name(self._snapshot, "~http", str(port))
-        self._add(ROUTES, egress.routes(name, port, self._http_hosts[port]))
+        self._add_resource(ROUTES, egress.routes(name, port, self._http_hosts[port]))
         source = listeners.routes_by_ads(self._service, name)
         forward = listeners.http_filter(self._service, f"upstream.{name}", self._http_protocols[port], source)
         return {"filter_chain_match": {"destination_port": port}, "filters": [forward]}

@@ -194,7 +194,7 @@ def key_values(chance: random.Random) -> Iterator[tuple[str, bytes]]:
         yield f"config/{name}/settings.json", json.dumps(settings, indent=2).encode()
         yield f"config/{name}/log-level", chance.choice([b"info", b"info", b"debug", b"warn"])
         yield f"config/{name}/replicas", count.encode()
-        for flag in chance.sample(["dark-mode", "new-search", "fast-path", "gift-cards", "bulk-edit"], 3):
+        for flag in chance.sample(["dark-mode", "new-search", "shortcut", "gift-cards", "bulk-edit"], 3):
             yield f"flags/{name}/{flag}", chance.choice([b"true", b"false", b"25%"])
         yield f"deploy/{name}/current", f"sha-{chance.randrange(16**10):010x}".encode()
         yield f"deploy/{name}/previous", f"sha-{chance.randrange(16**10):010x}".encode()

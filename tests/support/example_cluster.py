@@ -9,7 +9,7 @@ from pyconsul_agent.sim.http_client import parse
 from tests.support.acl_cluster import API, DNS_PORT, simulate
 
 WARM = 5
-"""The number of times to send a request so that the fast path recognizes it."""
+"""The number of times to send a request so that the shortcut recognizes it."""
 PLACES = ("leader", "follower", "client before leader", "client before follower")
 
 
@@ -71,7 +71,7 @@ class Example:
         return Line(*await open_stream(self.site.env.net, node.ip, 8500))
 
     async def restart(self, *, shortcuts):
-        """Restart every agent on its data, with or without the fast paths. The leader may change."""
+        """Restart every agent on its data, with or without the shortcuts. The leader may change."""
         nodes = self.site.cluster.nodes.values()
         await asyncio.gather(*(node.stop() for node in nodes))
         for node in nodes:

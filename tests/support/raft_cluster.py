@@ -132,16 +132,16 @@ class Member:
             config=self.config,
             local_server=server(self.number),
             storage=MemoryRaftStorage(self.disk, blocking=env.blocking),
-            machine=self.machine,
+            fsm=self.machine,
             dialer=ServerDialer(env.net, local_host=f"10.0.0.{self.number}"),
             clock=env.clock,
             blocking=self.restores_late(env.blocking),
-            rng=env.random,
+            random=env.random,
             log=self.log,
             resolve=resolve,
             is_consul=lambda server_id, address: self.leader_is_consul,
             fatal=self.fatal.append,
-            policy=self.policy,
+            snapshot_policy=self.policy,
         )
         node.on_leadership(lambda is_leader, term: self.events.append((is_leader, term)))
         await node.start()

@@ -37,13 +37,13 @@ class LeaderChecks:
     """Runs one task for each entry that has an older reply."""
 
     def __init__(
-        self, caller: Caller, writer: SlotWriter, outages: Outages, clock: Clock, rng: random.Random, log: Log
+        self, caller: Caller, writer: SlotWriter, outages: Outages, clock: Clock, random: random.Random, log: Log
     ) -> None:
         self._caller = caller
         self._writer = writer
         self._outages = outages
         self._clock = clock
-        self._random = rng
+        self._random = random
         self._log = log
         self._tasks = TaskOwner(log)
         self._leader_read_limits = defaultdict[str, asyncio.Semaphore](partial(asyncio.Semaphore, LEADER_READS_MAX))

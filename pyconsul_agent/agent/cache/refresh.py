@@ -39,7 +39,7 @@ class Refresher:
         subscriber: Subscriber | None,
         table: CacheTable,
         clock: Clock,
-        rng: random.Random,
+        random: random.Random,
         log: Log,
         *,
         on_evicted: Callable[[list[CacheEntry]], None],
@@ -49,11 +49,11 @@ class Refresher:
         self._caller = caller
         self._table = table
         self._clock = clock
-        self._random = rng
+        self._random = random
         self._writer = SlotWriter(table, clock, log, on_evicted)
         self._outages = Outages(clock, log)
-        self._leader_checks = LeaderChecks(caller, self._writer, self._outages, clock, rng, log)
-        self._subscriptions = Subscriptions(subscriber, self._writer, clock, rng, log, on_reply=self._accept)
+        self._leader_checks = LeaderChecks(caller, self._writer, self._outages, clock, random, log)
+        self._subscriptions = Subscriptions(subscriber, self._writer, clock, random, log, on_reply=self._accept)
 
     async def close(self) -> None:
         """Stop the leader checks and the probes. The tasks that call `run` are cancelled by their owner."""

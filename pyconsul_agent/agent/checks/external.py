@@ -98,13 +98,13 @@ class ExternalChecks:
         self,
         dependencies: CheckDependencies,
         settings: ExternalSettings,
-        gate: VersionGate,
+        version_gate: VersionGate,
         token: Callable[[], str],
         log: Log,
     ) -> None:
         self._dependencies = dependencies
         self._settings = settings
-        self._version_gate = gate
+        self._version_gate = version_gate
         self._token = token
         self._log = log
         self._runner_group = CheckRunnerGroup(

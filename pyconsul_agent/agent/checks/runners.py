@@ -115,7 +115,7 @@ class ProbeLoop:
         check: CheckType,
         probe: Probe,
         report: ReportCallback,
-        rng: random.Random,
+        random: random.Random,
         log: Log,
         *,
         first_s_max: float = math.inf,
@@ -124,7 +124,7 @@ class ProbeLoop:
         self._check = check
         self._probe = probe
         self._report = report
-        self._random = rng
+        self._random = random
         self._log = log
         self._first_s_max = first_s_max
         self._thresholds = thresholds or create_thresholds(check)
@@ -231,7 +231,7 @@ class TTLTimer:
         self._is_excused = is_excused
         self._check = check
         self._report = report
-        self._output_limit = output_bytes_max
+        self._output_bytes_max = output_bytes_max
         self._last_output = last_output
         self._held_count = 0
         """The updates since the last accepted one that have waited for their token, and got no verdict on it."""
@@ -254,7 +254,7 @@ class TTLTimer:
 
     def update(self, status: str, output: str) -> str:
         """Report an update and restart the timer. Return the output as stored, which may be truncated."""
-        output = truncate_output(output, self._output_limit)
+        output = truncate_output(output, self._output_bytes_max)
         self._last_output = output
         self._held_count = 0
         self._started_at = self._now()

@@ -62,13 +62,13 @@ class AzureProvider:
 
     def __init__(self, environ: Mapping[str, str], rest_client: RESTClient) -> None:
         self._environ = environ
-        self._rest = rest_client
+        self._rest_client = rest_client
 
     async def __call__(self, settings: Settings) -> list[str]:
         cloud = self._cloud_urls(settings)
         subscription = self._setting_or_env(settings, "subscription_id") or await self._fetch_own_subscription()
         first_url = url = f"{cloud.api}{_listing_path(subscription, settings)}?api-version={API_VERSION}"
-        session = Session(self._rest, RESOURCE_MANAGER_API, partial(self._fetch_token, settings, cloud))
+        session = Session(self._rest_client, RESOURCE_MANAGER_API, partial(self._fetch_token, settings, cloud))
         addresses: list[str] = []
         while True:
             page = await session.page(url)
@@ -116,7 +116,7 @@ class AzureProvider:
         call = Call(
             url=f"{cloud.login}/{_quote_segment(tenant)}/oauth2/v2.0/token", form=form_fields, secrets=(secret,)
         )
-        return await self._rest.access_token(LOGIN_SERVICE, call)
+        return await self._rest_client.access_token(LOGIN_SERVICE, call)
 
     async def _managed_identity_token(self, client: str, cloud: Cloud) -> str:
         for name in UNSUPPORTED_VARIABLES:
@@ -126,14 +126,16 @@ class AzureProvider:
         if client:
             query["client_id"] = client
         try:
-            return await self._rest.access_token(METADATA_SERVICE, self._metadata_call("identity/oauth2/token", query))
+            return await self._rest_client.access_token(
+                METADATA_SERVICE, self._metadata_call("identity/oauth2/token", query)
+            )
         except NetError as error:
             raise NetError(f"{error}; give this machine a managed identity, or set a client secret") from None
 
     async def _fetch_own_subscription(self) -> str:
         call = self._metadata_call("instance/compute/subscriptionId", {"api-version": "2021-02-01", "format": "text"})
         try:
-            return (await self._rest.fetch(METADATA_SERVICE, call)).decode(errors="replace").strip()
+            return (await self._rest_client.fetch(METADATA_SERVICE, call)).decode(errors="replace").strip()
         except NetError as error:
             raise NetError(f"{error}; outside Azure, add subscription_id=") from None
 

@@ -27,14 +27,14 @@ class GCEProvider:
     """The `discovery.Provider` for Compute Engine. It lists all zones at once, whereas Consul lists each one."""
 
     def __init__(self, env: Env, rest_client: RESTClient) -> None:
-        self._rest = rest_client
+        self._rest_client = rest_client
         self._credentials = GoogleCredentials(env, rest_client)
 
     async def __call__(self, settings: Settings) -> list[str]:
         project = quote(settings.get("project_name") or await self._fetch_own_project(), safe=":", errors="replace")
         url = f"{(settings.get('endpoint') or ENDPOINT).rstrip('/')}/compute/v1/projects/{project}/aggregated/instances"
         session = Session(
-            self._rest, COMPUTE_API, partial(self._credentials.token, settings.get("credentials_file", ""))
+            self._rest_client, COMPUTE_API, partial(self._credentials.token, settings.get("credentials_file", ""))
         )
         addresses: list[str] = []
         unreachable_zones: set[str] = set()
@@ -57,7 +57,9 @@ class GCEProvider:
 
     async def _fetch_own_project(self) -> str:
         try:
-            body = await self._rest.fetch(METADATA_SERVICE, self._credentials.metadata_call("project/project-id"))
+            body = await self._rest_client.fetch(
+                METADATA_SERVICE, self._credentials.metadata_call("project/project-id")
+            )
         except NetError as error:
             raise NetError(f"{error}; outside Google Cloud, add project_name=") from None
         return body.decode(errors="replace").strip()

@@ -31,13 +31,13 @@ RETRY_DELAY_S_MAX = 30.0
 
 
 class KubernetesProvider:
-    """The `discovery.Provider` that lists pods. `access` returns fresh credentials for a kubeconfig path."""
+    """The `discovery.Provider` that lists pods. `load_credentials` returns fresh credentials for a kubeconfig path."""
 
     def __init__(
-        self, access: Callable[[str], Awaitable[APIServerAccess]], client: Callable[[AgentTLS], Client]
+        self, load_credentials: Callable[[str], Awaitable[APIServerAccess]], make_client: Callable[[AgentTLS], Client]
     ) -> None:
-        self._load_credentials = access
-        self._make_client = client
+        self._load_credentials = load_credentials
+        self._make_client = make_client
 
     async def __call__(self, settings: Settings) -> list[str]:
         kubeconfig_path = settings.get("kubeconfig", "")

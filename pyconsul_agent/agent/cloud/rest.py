@@ -150,7 +150,7 @@ class Session:
     """Sends the cloud API requests for a single lookup. `log_in` returns a new access token."""
 
     def __init__(self, rest_client: RESTClient, service: Service, log_in: Callable[[], Awaitable[str]]) -> None:
-        self._rest = rest_client
+        self._rest_client = rest_client
         self._service = service
         self._log_in = log_in
         self._token = ""
@@ -172,7 +172,7 @@ class Session:
 
     async def _get(self, url: str) -> Document:
         call = Call(url=url, headers=(("Authorization", f"Bearer {self._token}"),), secrets=(self._token,))
-        return await self._rest.document(self._service, call)
+        return await self._rest_client.document(self._service, call)
 
 
 def redact_text(text: str, secrets: Iterable[str]) -> str:

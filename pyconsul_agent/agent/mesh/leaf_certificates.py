@@ -74,11 +74,11 @@ class _Entry(MutableRecord):
 class LeafCertificates:
     """Obtains and renews leaf certificates. It has no task of its own: callers do the work."""
 
-    def __init__(self, caller: Caller, cache: Cache, clock: Clock, rng: random.Random, log: Log) -> None:
+    def __init__(self, caller: Caller, cache: Cache, clock: Clock, random: random.Random, log: Log) -> None:
         self._caller = caller
         self._cache = cache
         self._clock = clock
-        self._random = rng
+        self._random = random
         self._failure_log = OnceLog(clock.monotonic, log.warn, "Cannot renew a leaf certificate")
         self._pacer = Pacer()
         self._entries = BoundedCache[_Key, _Entry](LEAVES_MAX)

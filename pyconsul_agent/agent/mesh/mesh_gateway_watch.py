@@ -63,14 +63,14 @@ class MeshGatewayWatch:
         *,
         chain_of: Callable[[Upstream], CompiledDiscoveryChain | None],
         leaf: Callable[[], LatestResult[IssuedCert]],
-        report: Callable[[str], None],
+        report_problem: Callable[[str], None],
     ) -> None:
         self._reads = reads
         self._remote_reads = remote_reads
         self._base_request = base_request
         self._chain_of = chain_of
         self._leaf = leaf
-        self._report_problem = report
+        self._report_problem = report_problem
 
     def snapshot(self, base: ProxySnapshot) -> ProxySnapshot | None:
         """Add the gateway's routes to the `base` snapshot.

@@ -95,7 +95,7 @@ class _MemoizedResult(Record):
 
 
 class ProxyReads:
-    """Manages the reads that one proxy's configuration depends on. Calls `on_change` when a result changes.
+    """Manages the reads that one proxy's configuration depends on. Calls `notify` when a result changes.
 
     A round takes time in proportion to its reads, and a transparent proxy may have thousands. If each result started a
     round, the agent would do nothing else, so changes are batched for a while after a large round.
@@ -106,7 +106,7 @@ class ProxyReads:
         cache: Cache,
         datacenter: str,
         proxy_id: str,
-        on_change: Callable[[], None],
+        notify: Callable[[], None],
         log: Log,
         *,
         is_standby: bool = False,
@@ -117,7 +117,7 @@ class ProxyReads:
         self._cache = cache
         self._datacenter = datacenter
         self._proxy_id = proxy_id
-        self._notify = on_change
+        self._notify = notify
         self._debounce_timer: asyncio.TimerHandle | None = None
         self._has_changes = False
         self._watches: dict[Hashable, tuple[LatestResult[Any], asyncio.Task[None]]] = {}

@@ -127,7 +127,7 @@ class Client:
                 else:
                     writer.write(request_bytes)
                 response = ResponseParser(
-                    body, method=request.method, follows_redirects=request.follows, takes_gzip=request.accepts_gzip
+                    body, method=request.method, follows_redirects=request.follows, accepts_gzip=request.accepts_gzip
                 )
                 await _read_head(response, reader)
         except TimeoutError:
@@ -185,7 +185,7 @@ async def _open_http_tunnel(stream: Stream, proxy: URL, url: URL) -> None:
     if proxy.credentials:
         lines.append(f"Proxy-Authorization: {proxy.credentials}")
     writer.write("\r\n".join([*lines, "", ""]).encode())
-    response = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, takes_gzip=False)
+    response = ResponseParser(HeadBuffer(0), method="CONNECT", follows_redirects=False, accepts_gzip=False)
     await _read_head(response, reader)
     if response.status != 200:
         raise ConnectionLost(f"proxyconnect tcp: {response.status_text}")

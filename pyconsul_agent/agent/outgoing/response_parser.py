@@ -85,12 +85,12 @@ class ResponseParser:
     `has_started` is set once the headers are complete, and `is_complete` when no more data is needed.
     """
 
-    def __init__(self, body: BodySink, *, method: str, follows_redirects: bool, takes_gzip: bool) -> None:
-        """Create a parser. `takes_gzip` means that this client requested gzip, so it must decompress the body."""
-        self._body_sink = body
+    def __init__(self, body_sink: BodySink, *, method: str, follows_redirects: bool, accepts_gzip: bool) -> None:
+        """Create a parser. `accepts_gzip` means that this client requested gzip, so it must decompress the body."""
+        self._body_sink = body_sink
         self._has_body = method not in ("HEAD", "CONNECT")
         self._follows_redirects = follows_redirects
-        self._accepts_gzip = takes_gzip
+        self._accepts_gzip = accepts_gzip
         self._decompressor: Any = None
         self._unread_data = bytearray()
         self._head_bytes = 0

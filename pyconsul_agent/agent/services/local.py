@@ -94,13 +94,13 @@ class SyncRequest(Record):
 
 
 class LocalState:
-    """This node's services and checks. `changed` is called whenever an entry becomes out of sync."""
+    """This node's services and checks. `on_change` is called whenever an entry becomes out of sync."""
 
     def __init__(
         self,
         node: NodeInfo,
         *,
-        changed: Callable[[], None],
+        on_change: Callable[[], None],
         discard_output: bool = False,
         tokens: OwnTokens | None = None,
     ) -> None:
@@ -109,7 +109,7 @@ class LocalState:
         self.checks: dict[str, CheckEntry] = {}
         self.node_in_sync = False
         self._has_compared_catalog = False
-        self._on_change = changed
+        self._on_change = on_change
         self._discard_output = discard_output
         self._tokens = tokens or OwnTokens()
         self.on_services_synced: Callable[[], None] = lambda: None

@@ -83,11 +83,11 @@ class Registry:
         *,
         sidecar_ports: tuple[int, int] = sidecars.DEFAULT_PORT_RANGE,
         expose_ports: tuple[int, int] = exposed.DEFAULT_PORT_RANGE,
-        synced: Callable[[], Awaitable[None]] | None = None,
+        wait_synced: Callable[[], Awaitable[None]] | None = None,
         central: CentralConfig | None = None,
     ) -> None:
-        """Create the registry. `synced` waits until the changes so far have reached the catalog."""
-        self._wait_synced = synced
+        """Create the registry. `wait_synced` waits until the changes so far have reached the catalog."""
+        self._wait_synced = wait_synced
         self.central = central
         self.state = state
         self.sidecar_ports = sidecar_ports

@@ -29,12 +29,12 @@ class SemaphoreHold(Hold):
     behavior = "delete"
     flags = SEMAPHORE_FLAGS
 
-    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, terms: LockSettings) -> None:
+    def __init__(self, caller: Caller, prefix: str, limit: int, value: bytes, settings: LockSettings) -> None:
         if not isinstance(limit, int) or limit < 1:
             raise ValueError(f"the limit of a semaphore must be a number above 0: {limit!r}")
         self._prefix = f"{prefix.rstrip('/')}/".lstrip("/")
         self._limit = limit
-        super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, terms)
+        super().__init__(caller, self._prefix + SEMAPHORE_KEY, value, settings)
 
     def _queue_name(self) -> Hashable:
         return self.key, self.flags, self._limit

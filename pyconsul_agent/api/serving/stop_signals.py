@@ -14,15 +14,15 @@ from pyconsul_agent.api.log import LOG
 
 
 class StopSignals:
-    """A context manager that calls `step` when a stop signal arrives.
+    """A context manager that calls `on_stop` when a stop signal arrives.
 
     The callback runs at most once, and never in a forked child. This only works in the main thread.
     """
 
-    def __init__(self, step: Callable[[], None], *, with_quit: bool = False) -> None:
+    def __init__(self, on_stop: Callable[[], None], *, with_quit: bool = False) -> None:
         """Choose the signals to handle. `with_quit` adds SIGQUIT, which gunicorn uses to stop its workers quickly."""
         self._signals = [signal.SIGTERM, signal.SIGINT, *([signal.SIGQUIT] if with_quit and os.name == "posix" else [])]
-        self._on_stop: Callable[[], None] | None = step
+        self._on_stop: Callable[[], None] | None = on_stop
         self._pid = os.getpid()
         self._installed_handlers: dict[int, tuple[Any, Any]] = {}
         """The installed handler and the previous handler for each signal."""

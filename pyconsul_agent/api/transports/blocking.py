@@ -45,9 +45,9 @@ class Readable(Protocol):
 class _TimedReader(io.RawIOBase):
     """A socket reader that limits each read to the remaining timeout, so a slow response cannot exceed the deadline."""
 
-    def __init__(self, sock: socket.socket, limit_s: Callable[[], float | None]) -> None:
+    def __init__(self, sock: socket.socket, socket_timeout_s: Callable[[], float | None]) -> None:
         self._sock = sock
-        self._socket_timeout_s = limit_s
+        self._socket_timeout_s = socket_timeout_s
         self._file = sock.makefile("rb", buffering=0)
         self.has_ended = False
 

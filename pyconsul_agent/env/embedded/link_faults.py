@@ -236,11 +236,11 @@ class Network:
 class PartyNet:
     """The `Net` of one party in a Network. Traffic to addresses that belong to no other party is unaffected."""
 
-    def __init__(self, net: Net, network: Network, name: str, rng: random.Random) -> None:
+    def __init__(self, net: Net, network: Network, name: str, random: random.Random) -> None:
         self._net = net
         self._network = network
         self._name = name
-        self._random = rng
+        self._random = random
         self.listen_unix = net.listen_unix
         self.connect_unix = net.connect_unix
         self.questions = net.questions
@@ -280,10 +280,10 @@ class PartyNet:
 
 
 class _Datagrams:
-    def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], rng: random.Random) -> None:
+    def __init__(self, socket: Datagrams, link: Callable[[Address], Link | None], random: random.Random) -> None:
         self._socket = socket
         self._link = link
-        self._random = rng
+        self._random = random
         self.local = socket.local
         self.close = socket.close
 

@@ -1,4 +1,4 @@
-"""A DNS fast path that builds a UDP reply directly from a node's or a service's rows.
+"""A DNS shortcut that builds a UDP reply directly from a node's or a service's rows.
 
 `lookup` and `finish` define the correct reply. This module uses the same functions for names, records and sizes
 (`plan`, `resolve`, `finish`), but skips the intermediate coroutines, requests and messages. Host names need further
@@ -50,15 +50,15 @@ class DirectAnswers:
     The methods that build replies may raise CannotPack, and return None if a host name must be resolved.
     """
 
-    def __init__(self, config: DNSConfig, clock: Clock, rng: random.Random) -> None:
+    def __init__(self, config: DNSConfig, clock: Clock, random: random.Random) -> None:
         self._config = config
         self._clock = clock
-        self._random = rng
+        self._random = random
         self._node_suffixes = _suffixes_for_plan("node", NodeLookup("x", config.datacenter), config)
         self._service_suffixes = _suffixes_for_plan("service", ServiceLookup("x", "", config.datacenter), config)
 
     def plan(self, name: str, type_: int) -> plans.Plan:
-        """Return the same plan as `plan.plan`, with a fast path for a single label before `node` or `service`."""
+        """Return the same plan as `plan.plan`, with a shortcut for a single label before `node` or `service`."""
         label, _, parent = name.partition(".")
         if type_ in _COMMON_QUERY_TYPES and "\\" not in label and label != "_tcp":
             if parent in self._node_suffixes:

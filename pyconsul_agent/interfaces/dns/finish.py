@@ -117,7 +117,7 @@ def pack_outcome_in_steps(
 def pack_udp_outcome(
     query: Query, rcode: int, records: AnswerRecords, authority: Sequence[Record], config: DNSConfig
 ) -> bytes:
-    """Pack a UDP reply like `pack_outcome`, with a fast path for ordinary queries that need no truncation.
+    """Pack a UDP reply like `pack_outcome`, with a shortcut for ordinary queries that need no truncation.
 
     Raises CannotPack.
     """

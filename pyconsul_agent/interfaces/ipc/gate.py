@@ -27,7 +27,7 @@ class CommandGate:
     """Authorizes commands with the token in the request header, or else with the agent's default token."""
 
     def __init__(
-        self, tokens: TokenResolver, agent_tokens: OwnTokens, on_denied: Callable[[str, str], None], *, node: str
+        self, tokens: TokenResolver, agent_tokens: OwnTokens, on_denied: Callable[[str, str], None], *, node_name: str
     ) -> None:
         """Set up the gate.
 
@@ -36,7 +36,7 @@ class CommandGate:
         self._tokens = tokens
         self._agent_tokens = agent_tokens
         self._on_denied = on_denied
-        self._node_name = node
+        self._node_name = node_name
 
     async def admit(self, command: str, access: Access, secret: str) -> Peer:
         """Authorize a command and return its sender. Raises PermissionDenied, TokenNotFound or RPCError."""

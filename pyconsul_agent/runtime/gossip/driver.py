@@ -75,30 +75,30 @@ class GossipDriver:
         log: Log,
         options: GossipOptions,
         *,
-        seal: GossipEncryption,
+        encryption: GossipEncryption,
         snapshot_file: SnapshotFile,
         futures: PoolFutures,
         meter: GossipMeter,
         spawn: Spawn,
         reconnect: Callable[[Reconnect], None],
         quit: Callable[[], None],
-        report: Callable[[bytes], None],
+        on_report: Callable[[bytes], None],
     ) -> None:
         """Create the driver.
 
         `reconnect` starts an attempt to reach a failed member. `quit` stops the pool after it has lost a name conflict.
-        `report` receives the messages for `reports`.
+        `on_report` receives the messages for `reports`.
         """
         self.datagrams: Datagrams | None = None
         self.subscriptions: list[Subscription] = []
         self.streams = GossipStreams(
             env.net,
             log,
-            seal,
+            encryption,
             timeout_s=options.swim.stream_timeout_s,
             compress=options.swim.compression,
             spawn=spawn,
-            answer=self._answer_stream,
+            responder=self._answer_stream,
             meter=meter,
         )
         self.duplicate_watch = DuplicateWatch(
@@ -110,14 +110,14 @@ class GossipDriver:
         self._env = env
         self._log = log
         self._options = options
-        self._encryption = seal
+        self._encryption = encryption
         self._snapshot_file = snapshot_file
         self._futures = futures
         self._meter = meter
         self._spawn = spawn
         self._reconnect = reconnect
         self._quit = quit
-        self._on_report = report
+        self._on_report = on_report
         self._packets: list[tuple[bytes, Address]] = []
         self._timer: asyncio.TimerHandle | None = None
         self._reported_lag_s = 0.0  # the lag already reported for the current timer

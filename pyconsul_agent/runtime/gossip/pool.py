@@ -66,7 +66,7 @@ class GossipPool:
             verify_outgoing=options.verify_outgoing,
         )
         self._snapshot_file = SnapshotFile(
-            env.files, env.blocking, log, options.snapshot_path, wrote=meter.record_snapshot_write
+            env.files, env.blocking, log, options.snapshot_path, measure_write=meter.record_snapshot_write
         )
         self._futures = PoolFutures()
         self.has_started = False
@@ -76,14 +76,14 @@ class GossipPool:
             env,
             log,
             options,
-            seal=self._encryption,
+            encryption=self._encryption,
             snapshot_file=self._snapshot_file,
             futures=self._futures,
             meter=meter,
             spawn=self._spawn,
             reconnect=lambda order: self._spawn(self._reconnect(order)),
             quit=self._stopping.set,
-            report=self.reports.receive,
+            on_report=self.reports.receive,
         )
         self._tasks = TaskOwner(log)
         self._finishing_tasks = TaskOwner(log)

@@ -29,13 +29,13 @@ class SnapshotFile:
         blocking: Blocking,
         log: Log,
         path: str | None,
-        wrote: Callable[[str, float], None] = lambda name, seconds: None,
+        measure_write: Callable[[str, float], None] = lambda name, seconds: None,
     ) -> None:
         """Set up the file.
 
-        `wrote` is called after each write with `appendLine` or `compact` and the duration in seconds.
+        `measure_write` is called after each write with `appendLine` or `compact` and the duration in seconds.
         """
-        self._measure_write = wrote
+        self._measure_write = measure_write
         self._files = files
         self._blocking = blocking
         self._log = log

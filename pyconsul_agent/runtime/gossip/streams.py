@@ -54,7 +54,7 @@ class GossipStreams:
         timeout_s: float,
         compress: bool,
         spawn: Spawn,
-        answer: StreamResponder,
+        responder: StreamResponder,
         meter: GossipMeter,
     ) -> None:
         self._meter = meter
@@ -64,7 +64,7 @@ class GossipStreams:
         self._timeout_s = timeout_s
         self._compress = compress
         self._spawn = spawn
-        self._responder = answer
+        self._responder = responder
         self._incoming_quotas = PeerQuotas(PUSH_PULL_STREAMS_MAX)
         self._incoming_writers: set[asyncio.StreamWriter] = set()
         self._is_closed = False

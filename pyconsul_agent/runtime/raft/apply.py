@@ -106,9 +106,9 @@ class AppliedBytes:
 class Applier:
     """The queue between consensus and state machine."""
 
-    def __init__(self, machine: StateMachine, clock: Clock, on_room: Callable[[], None]) -> None:
+    def __init__(self, fsm: StateMachine, clock: Clock, on_room: Callable[[], None]) -> None:
         """Create the queue. `on_room` is called when the backlog has shrunk after `has_room` returned False."""
-        self._fsm = machine
+        self._fsm = fsm
         self._clock = clock
         self._loop = asyncio.get_running_loop()
         self._on_room = on_room

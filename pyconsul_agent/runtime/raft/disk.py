@@ -24,13 +24,13 @@ class Persister:
     """Performs the operations that change the storage and the state machine together."""
 
     def __init__(
-        self, storage: RaftStorage, machine: StateMachine, blocking: Worker, log: Log, clock: Clock, meter: RaftMeter
+        self, storage: RaftStorage, fsm: StateMachine, blocking: Worker, log: Log, clock: Clock, meter: RaftMeter
     ) -> None:
         """Set up the persister. `blocking` runs restores, which take seconds, so it must not be the log's worker."""
         self._now = clock.monotonic
         self._meter = meter
         self.storage = storage
-        self._fsm = machine
+        self._fsm = fsm
         self._blocking = blocking
         self._log = log
         self.lock = asyncio.Lock()

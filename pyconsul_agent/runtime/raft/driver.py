@@ -77,38 +77,38 @@ class RaftNode(RaftStatus):
         config: RaftConfig,
         local_server: Server,
         storage: RaftStorage,
-        machine: StateMachine,
+        fsm: StateMachine,
         dialer: ServerDialer,
         clock: Clock,
         blocking: Worker,
         before_restore: Callable[[], None] = lambda: None,
         on_applied_bytes: Callable[[int], None] = lambda size_bytes: None,
-        rng: random.Random,
+        random: random.Random,
         log: Log,
         resolve: Callable[[Server], tuple[str, int]],
         fatal: Callable[[BaseException], None],
-        lives_at: AddressCheck = lambda server_id, host, port: True,
-        knows_pre_vote: Callable[[str], bool] = lambda server_id: True,
+        was_seen_at: AddressCheck = lambda server_id, host, port: True,
+        supports_pre_vote: Callable[[str], bool] = lambda server_id: True,
         is_consul: IsConsul = lambda server_id, address: False,
-        policy: SnapshotPolicy = DEFAULT_POLICY,
+        snapshot_policy: SnapshotPolicy = DEFAULT_POLICY,
         meter: RaftMeter | None = None,
     ) -> None:
         """Create the node without starting it.
 
         `blocking` runs restores, which take seconds, so it must not be the log's worker. `local_server` holds the ID
-        and advertised address. `resolve` returns the address at which to dial a server. `lives_at` identifies a
+        and advertised address. `resolve` returns the address at which to dial a server. `was_seen_at` identifies a
         peer whose responses have no ID. `fatal` is called with the error that stopped Raft.
         """
         self._config = config
-        self._me = local_server
+        self._local_server = local_server
         self._storage = storage
-        self._fsm = machine
+        self._fsm = fsm
         self._clock = clock
         self._blocking = blocking
-        self._random = rng
+        self._random = random
         self._log = log
         self._fatal = fatal
-        self._snapshot_policy = policy
+        self._snapshot_policy = snapshot_policy
         self._meter = meter = meter or Instruments().raft
         self._contact_sample_due = 0.0
         self._started_at = clock.monotonic()
@@ -116,12 +116,12 @@ class RaftNode(RaftStatus):
         self._peers = Peers(
             dialer=dialer,
             resolve=resolve,
-            lives_at=lives_at,
-            knows_pre_vote=knows_pre_vote,
+            was_seen_at=was_seen_at,
+            supports_pre_vote=supports_pre_vote,
             open_snapshot=storage.open_snapshot,
             events=self,
             log=log,
-            answered=meter.record_reply,
+            on_reply=meter.record_reply,
         )
         self._incoming = IncomingConnections(
             submit=self._submit_request,
@@ -136,7 +136,7 @@ class RaftNode(RaftStatus):
         self._storage_queue: asyncio.Queue[tuple[Ready, int, bool]] = asyncio.Queue()
         self._unstored_count = 0
         self._stored_event = asyncio.Event()
-        self._disk = Persister(storage, machine, blocking, log, clock, meter)
+        self._disk = Persister(storage, fsm, blocking, log, clock, meter)
         self._disk.before_restore = before_restore
         self._on_applied_bytes = on_applied_bytes
         self._open_requests: dict[int, _OpenRequest] = {}
@@ -158,12 +158,14 @@ class RaftNode(RaftStatus):
         """
         self._has_peers = has_peers
         self._loop = asyncio.get_running_loop()
-        initial_state = await self._disk.load(has_peers, self._me.id)
+        initial_state = await self._disk.load(has_peers, self._local_server.id)
         self._applier = Applier(self._fsm, self._clock, self.kick)
         self._applier.bytes.on_mark = self._on_applied_bytes
         now = self._clock.boottime()
         log_id = self._new_log_id()
-        self._raft = Raft(self._config, self._me, initial_state, self._storage.reader, self._random, now, log_id)
+        self._raft = Raft(
+            self._config, self._local_server, initial_state, self._storage.reader, self._random, now, log_id
+        )
         self._snapshotter = self._make_snapshotter()
         self.running = True
         for name, task_function in (
@@ -178,7 +180,10 @@ class RaftNode(RaftStatus):
 
     def _new_log_id(self) -> bytes:
         """Generate a unique log ID that sorts by age: the time in nanoseconds, followed by a hash of the server ID."""
-        return max(self._clock.wall_ns(), 0).to_bytes(9, "big") + hashlib.sha256(self._me.id.encode()).digest()[:7]
+        return (
+            max(self._clock.wall_ns(), 0).to_bytes(9, "big")
+            + hashlib.sha256(self._local_server.id.encode()).digest()[:7]
+        )
 
     async def _apply_loop(self, snapshot: SnapshotMeta | None) -> None:
         if snapshot is not None:
@@ -241,7 +246,7 @@ class RaftNode(RaftStatus):
             self._wait_until_stored,
             clock=self._clock,
             blocking=self._blocking,
-            rng=self._random,
+            random=self._random,
             log=self._log,
             policy=self._snapshot_policy,
             meter=self._meter,

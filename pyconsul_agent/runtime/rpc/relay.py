@@ -1,4 +1,4 @@
-"""Sends RPCs for the fast paths, which use callbacks instead of coroutines.
+"""Sends RPCs for the shortcuts, which use callbacks instead of coroutines.
 
 See `agent.read_shortcuts` and `agent.write_shortcuts`.
 """
@@ -19,7 +19,7 @@ from pyconsul_agent.wire.read_shortcuts import ReplyCallback
 class Relay:
     """Sends each call once, on a connection that is already open.
 
-    `server` returns the server to call. `retries` receives each failure with the seconds that the call took, and
+    `server` returns the server to call. `should_retry` receives each failure with the seconds that the call took, and
     returns whether the general path may repeat the call. `count` receives the number of finished calls, and whether
     they failed. With `shares_calls`, equal calls in one turn of the loop are sent as one. That is only right for
     reads. `timeout_s` replaces the pool's timeout.
@@ -31,7 +31,7 @@ class Relay:
         log: Log,
         *,
         server: Callable[[], ServerAddress | None],
-        retries: Callable[[ServerAddress, RPCError, float], bool],
+        should_retry: Callable[[ServerAddress, RPCError, float], bool],
         count: Callable[[int, bool], None],
         shares_calls: bool,
         timeout_s: float = 0.0,
@@ -40,7 +40,7 @@ class Relay:
         self._pool = pool
         self._log = log
         self._server = server
-        self._should_retry = retries
+        self._should_retry = should_retry
         self._count = count
         self._shares_calls = shares_calls
         self._current_target: tuple[ServerAddress, ServerSession, float] | None = None

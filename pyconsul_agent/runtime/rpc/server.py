@@ -23,7 +23,7 @@ from pyconsul_agent.errors import ConnectionLost, DecodeError, UploadsOverloaded
 from pyconsul_agent.runtime.rpc.accept import AcceptedConnection, Acceptor, PortProtocol
 from pyconsul_agent.runtime.rpc.mux import DirectReader, MuxConnection, close_writer
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher, RequestProcessor, RPCLimits
-from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler, ServedSession
+from pyconsul_agent.runtime.rpc.served_streams import ServedSession, ShortcutHandler
 from pyconsul_agent.telemetry.log_limits import LimitLog
 from pyconsul_agent.tls.contexts import AgentTLS
 from pyconsul_agent.wire.netrpc import FirstByte
@@ -52,22 +52,22 @@ class RPCServer:
         snapshot: ConnectionHandler | None = None,
         grpc: ConnectionHandler | None = None,
         limits: RPCLimits | None = None,
-        accepted: Callable[[], None] = lambda: None,
-        plain: FastPathHandler | None = None,
+        on_accepted: Callable[[], None] = lambda: None,
+        shortcut: ShortcutHandler | None = None,
         tls: AgentTLS | None = None,
         datacenter: str = "",
-        anonymous: RequestDispatcher | None = None,
+        anonymous_service: RequestDispatcher | None = None,
         large_reads: LargeReads | None = None,
         uploads: Uploads | None = None,
     ) -> None:
-        """Create a server. `accepted` is called for each connection. `anonymous` serves peers with no certificate."""
-        self._on_accepted = accepted
+        """Create a server. `anonymous_service` serves peers with no certificate."""
+        self._on_accepted = on_accepted
         self._net = net
         self._clock = clock
         self._log = log
         self._service = service
-        self._fast_path = plain
-        self._anonymous_service = anonymous
+        self._shortcut = shortcut
+        self._anonymous_service = anonymous_service
         self._acceptor = Acceptor(tls or AgentTLS(), log, clock, datacenter=datacenter)
         self._limits = limits or RPCLimits()
         self._handlers: dict[int, ConnectionHandler] = {
@@ -217,7 +217,7 @@ class RPCServer:
 
     async def _serve_mux(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, peer: Address) -> None:
         session = ServedSession(
-            self._request_processor, self._service, self._fast_path, reader, writer, peer, self._clock
+            self._request_processor, self._service, self._shortcut, reader, writer, peer, self._clock
         )
         self._sessions[session.connection] = None
         try:

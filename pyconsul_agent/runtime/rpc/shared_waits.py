@@ -52,9 +52,9 @@ class _Waiter:
 class SharedBlockingQueries:
     """Wraps `call`, and merges identical blocking queries."""
 
-    def __init__(self, call: Call, rng: random.Random) -> None:
+    def __init__(self, call: Call, random: random.Random) -> None:
         self._call = call
-        self._random = rng
+        self._random = random
         self._waiters: dict[tuple[str, bytes], dict[_Waiter, None]] = {}
         """The additional callers that are waiting on each in-flight call."""
         self._deadlines = Deadlines()

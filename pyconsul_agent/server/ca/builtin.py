@@ -26,17 +26,17 @@ Signer = tuple[issuing.Key, x509.Certificate]
 class BuiltinProvider:
     """The built-in implementation of `Provider`.
 
-    Keys are generated and loaded on `worker`, because RSA is too slow for the event loop or the shared thread.
+    Keys are generated and loaded on `worker_thread`, because RSA is too slow for the event loop or the shared thread.
     """
 
     root_signs_leaves = True
 
-    def __init__(self, settings: CASettings, tables: CATables, env: Env, worker: Worker) -> None:
+    def __init__(self, settings: CASettings, tables: CATables, env: Env, worker_thread: Worker) -> None:
         self.settings = settings
         self._tables = tables
         self._clock = env.clock
         self._new_uuid = env.uuid
-        self._worker_thread = worker
+        self._worker_thread = worker_thread
         self._pacer = Pacer()
         self._load_lock = asyncio.Lock()
         self._cached_signer: tuple[CARoot, Signer] | None = None

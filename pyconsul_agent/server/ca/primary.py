@@ -13,12 +13,12 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
 class PrimaryCA:
-    """A client for the primary datacenter's CA. `token` returns the replication token. Methods raise RPCError."""
+    """A client for the primary datacenter's CA. Methods raise RPCError."""
 
-    def __init__(self, remote: RemoteCaller, datacenter: str, token: Callable[[], str]) -> None:
+    def __init__(self, remote: RemoteCaller, datacenter: str, replication_token: Callable[[], str]) -> None:
         self._remote = remote
         self._datacenter = datacenter
-        self._replication_token = token
+        self._replication_token = replication_token
 
     async def roots(self, index: int = 0, wait_s: float = 0.0) -> IndexedCARoots:
         """Fetch the primary's roots, one of which is active. With `index`, this is a blocking query."""

@@ -36,17 +36,17 @@ RefusalsByUser = BoundedCache[tuple[str, ...], LoginFailures]
 class VaultAPI:
     """A client for Vault's HTTP API. Methods raise RPCError, whose text never contains the token."""
 
-    def __init__(self, settings: CASettings, http_call: HTTPCall, env: Env, refusals: RefusalsByUser) -> None:
-        """Create the client. All configurations share `refusals`, because Vault counts failures per user."""
+    def __init__(self, settings: CASettings, http_call: HTTPCall, env: Env, refused_logins: RefusalsByUser) -> None:
+        """Create the client. All configurations share `refused_logins`, because Vault counts failures per user."""
         self.settings = settings
-        self._http = http_call
+        self._http_call = http_call
         self._env = env
         self._tls: AgentTLS | None = None
         self._auth_method = auth_method(settings.auth_method)
         self._token = settings.token
         self._logged_in_at = float("-inf")
         self._login_lock = asyncio.Lock()
-        self._refused_logins = refusals
+        self._refused_logins = refused_logins
         self._failures = 0
         self._failure = ""
         self._retry_at = float("-inf")
@@ -165,7 +165,7 @@ class VaultAPI:
             if (tls := self._tls) is None:
                 tls = await self._env.blocking(self._load_tls)
                 self._tls = tls
-            return await self._http(method, url, headers, body, tls=tls, verify=not settings.tls_skip_verify)
+            return await self._http_call(method, url, headers, body, tls=tls, verify=not settings.tls_skip_verify)
         except (ConfigError, NetError) as error:
             raise RPCError(f"Vault: {error}") from None
 

@@ -84,7 +84,7 @@ class Dispatcher:
 
     * `write_gate`: once it is closed, calls that need the leader fail immediately, so that clients switch servers.
     * `strip_local_token`: prepares a request for another datacenter.
-    * `off`: maps each disabled service to the error for its callers.
+    * `disabled_services`: maps each disabled service to the error for its callers.
     * `admit_large`: authorizes a caller before its large request is decoded.
     * `leader_contact`: fails the forwarded reads that a lock may depend on, if the leader cannot be called.
     """
@@ -94,13 +94,13 @@ class Dispatcher:
         endpoints: Iterable[Endpoint],
         consistency: Consistency,
         forwarder: CallForwarder,
-        wait: LeaderWait,
+        leader_wait: LeaderWait,
         readiness: Readiness,
         *,
         guard: EndpointGuard,
         strip_local_token: Callable[[Any], Any] = lambda request: request,
         admit_large: AdmitLargeRequest | None = None,
-        off: Mapping[str, str] = NO_DISABLED_SERVICES,
+        disabled_services: Mapping[str, str] = NO_DISABLED_SERVICES,
         datacenter: str,
         primary_datacenter: str = "",
         write_gate: WriteGate | None = None,
@@ -116,11 +116,11 @@ class Dispatcher:
         self._service_names = frozenset(name.rpartition(".")[0] for name in self._endpoints)
         self._strip_local_token = strip_local_token
         self._admit_large = admit_large
-        self._disabled_services = off
+        self._disabled_services = disabled_services
         self._consistency = consistency
         self._leadership = consistency.leadership
         self._forwarder = forwarder
-        self._leader_wait = wait
+        self._leader_wait = leader_wait
         self._leader_contact = leader_contact
         self._datacenter = datacenter
         self._primary_datacenter = primary_datacenter or datacenter

@@ -24,7 +24,7 @@ RESTORING_ERROR = "a snapshot is being restored"
 class WriteGate:
     """Counts a server's writes in progress, and says whether new ones may start.
 
-    `has_proposals` returns whether any log entry awaits its result. That covers the fast path, which is not counted.
+    `has_proposals` returns whether any log entry awaits its result. That covers the shortcut, which is not counted.
     """
 
     def __init__(self, has_proposals: Callable[[], bool] = lambda: False) -> None:

@@ -1,6 +1,6 @@
-"""The leader's fast path for simple KV writes, from both its own agent and remote agents.
+"""The leader's shortcut for simple KV writes, from both its own agent and remote agents.
 
-Implements `agent.write_shortcuts.WriteFastPath`.
+Implements `agent.write_shortcuts.WriteShortcuts`.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from pyconsul_agent.acl.methods import may_set_key
 from pyconsul_agent.acl.resolved import TokenResolver
 from pyconsul_agent.aio.defects import log_failure
 from pyconsul_agent.errors import DecodeError, QuotaExceeded, Retryable, RPCError
-from pyconsul_agent.runtime.rpc.served_streams import FastPathHandler
+from pyconsul_agent.runtime.rpc.served_streams import ShortcutHandler
 from pyconsul_agent.server.calls.dispatch import Dispatcher
 from pyconsul_agent.server.calls.request_limits import RequestLimiter
 from pyconsul_agent.server.core import Core
@@ -45,7 +45,7 @@ class ServerWrites:
         limiter: RequestLimiter,
         tokens: TokenResolver,
         quota: Quota,
-        serve_other_calls: FastPathHandler,
+        serve_other_calls: ShortcutHandler,
     ) -> None:
         self.datacenter = core.config.datacenter
         self._raft = core.raft
@@ -69,7 +69,7 @@ class ServerWrites:
         return self._propose(msgpack.decode(KVSRequest, body), body, partial(self._on_proposal_done, on_reply, True))
 
     def serve(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
-        """Serve a call that came over the network: a `runtime.rpc.served_streams.FastPathHandler`."""
+        """Serve a call that came over the network: a `runtime.rpc.served_streams.ShortcutHandler`."""
         if name != KVS_APPLY.name:
             self._serve_other_calls(name, body, on_reply)
         elif len(body) <= ANY_CALLER_CALL_BYTES_MAX and self.is_open() and self._serve_write(body, on_reply):

@@ -137,22 +137,22 @@ class PreparedQueries(StoreService):
         distance_sorter: DistanceSorter,
         *,
         datacenter: str,
-        draw: random.Random,
-        uuid: Callable[[], str],
+        random: random.Random,
+        new_uuid: Callable[[], str],
         other_datacenters: Callable[[], Sequence[str]],
         remote: RemoteCaller,
         tokens: TokenResolver,
         log: Log,
-        gate: VersionGate = OPEN_GATE,
+        version_gate: VersionGate = OPEN_GATE,
     ) -> None:
         super().__init__(store, blocking)
-        self._version_gate = gate
+        self._version_gate = version_gate
         self._tokens = tokens
         self._proposer = proposer
         self._distance_sorter = distance_sorter
         self._datacenter = datacenter
-        self._random = draw
-        self._new_uuid = uuid
+        self._random = random
+        self._new_uuid = new_uuid
         self._other_datacenters = other_datacenters
         self._remote = remote
         self._log = log

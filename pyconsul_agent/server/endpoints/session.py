@@ -67,20 +67,20 @@ class Sessions(StoreService):
         timers: SessionTimers,
         *,
         now: Callable[[], float],
-        uuid: Callable[[], str],
+        new_uuid: Callable[[], str],
         ttl_min_s: float = TTL_MIN_S,
-        introduce: Callable[[str], Awaitable[None]] | None = None,
-        prove: Callable[[], Awaitable[None]] | None = None,
+        ensure_node_registered: Callable[[str], Awaitable[None]] | None = None,
+        verify_leadership: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """Create the endpoints. `introduce` registers a node not yet reconciled. `prove` is `Consistency.prove`."""
+        """Create the endpoints. `ensure_node_registered` registers a node not yet reconciled."""
         super().__init__(store, blocking)
-        self._verify_leadership = prove
+        self._verify_leadership = verify_leadership
         self._proposer = proposer
         self._timers = timers
         self._now = now
-        self._new_uuid = uuid
+        self._new_uuid = new_uuid
         self._ttl_min_s = ttl_min_s
-        self._ensure_node_registered = introduce
+        self._ensure_node_registered = ensure_node_registered
 
     @rpc_handler(methods.SESSION_APPLY)
     async def apply(self, request: SessionRequest, *, caller: ResolvedToken) -> str:

@@ -17,10 +17,10 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 class Status(RPCService):
     """The `Status` endpoints, which report the leader, the peers and the log position."""
 
-    def __init__(self, leadership: Leadership, membership: Membership, position: Callable[[], RaftStats]) -> None:
+    def __init__(self, leadership: Leadership, membership: Membership, raft_stats: Callable[[], RaftStats]) -> None:
         self._leadership = leadership
         self._membership = membership
-        self._raft_stats = position
+        self._raft_stats = raft_stats
 
     @rpc_handler(STATUS_PING)
     async def ping(self, request: Empty) -> Empty:

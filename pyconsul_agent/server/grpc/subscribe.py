@@ -47,7 +47,7 @@ class Subscriptions:
         feeds: Feeds,
         tokens: TokenResolver,
         datacenter: str,
-        remote: RemoteSubscribe,
+        subscribe_remote: RemoteSubscribe,
         is_settled: Callable[[], bool],
         store: Store,
     ) -> None:
@@ -56,7 +56,7 @@ class Subscriptions:
         self._tokens = tokens
         self._is_settled = is_settled
         self._datacenter = datacenter
-        self._subscribe_remote = remote
+        self._subscribe_remote = subscribe_remote
 
     async def serve(self, body: bytes, send: Send) -> None:
         """Serve one subscription. Raises GRPCError when it must end, and DecodeError if the request is malformed."""

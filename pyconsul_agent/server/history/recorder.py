@@ -137,7 +137,7 @@ class JournalRecorder:
             self._journal.write_now()
 
     def key_committed(self, old: DirEntry | None, new: DirEntry) -> None:
-        """Record a commit that wrote a single key. This is the fast path."""
+        """Record a commit that wrote a single key. This is the shortcut."""
         if new.modify_index > self._journal.recorded_index:
             key = new.key
             if old is not None and key.startswith(REPORTS_PREFIX):

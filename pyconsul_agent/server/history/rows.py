@@ -74,10 +74,16 @@ _NAMED_TEXT_COLUMNS = slice(NamedRow._fields.index("type"), _ENTRY_COLUMN)
 
 
 class CommitRowBuilder:
-    """Builds the rows of one transaction. Values under `prefixes` are kept until they take `value_bytes_max`."""
+    """Builds the rows of one transaction. Values under `kept_prefixes` are kept until they take `value_bytes_max`."""
 
     def __init__(
-        self, index: int, time_ns: int, prefixes: tuple[bytes, ...], value_bytes_max: int, actor: str, tables: Tables
+        self,
+        index: int,
+        time_ns: int,
+        kept_prefixes: tuple[bytes, ...],
+        value_bytes_max: int,
+        actor: str,
+        tables: Tables,
     ) -> None:
         self._actor = actor
         self._tables = tables
@@ -88,7 +94,7 @@ class CommitRowBuilder:
         """Whether a value that should be kept did not fit in `value_bytes_max`."""
         self._index = index
         self._time_ns = time_ns
-        self._kept_prefixes = prefixes
+        self._kept_prefixes = kept_prefixes
         self._value_bytes_left = value_bytes_max
 
     def derive(

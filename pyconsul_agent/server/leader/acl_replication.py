@@ -116,10 +116,10 @@ class ACLReplication:
         self,
         store: Store,
         proposer: Proposer,
-        remote: RemoteCaller,
+        call_remote: RemoteCaller,
         log: Log,
         *,
-        primary: str,
+        primary_datacenter: str,
         with_tokens: bool,
         secret: Callable[[], str],
         wall_ns: Callable[[], int],
@@ -127,15 +127,15 @@ class ACLReplication:
         """Create the duties. `secret` returns the replication token. Nothing is replicated until there is one."""
         self._store = store
         self._proposer = proposer
-        self._call_remote = remote
+        self._call_remote = call_remote
         self._log = log
-        self._primary_datacenter = primary
+        self._primary_datacenter = primary_datacenter
         self._kinds = (POLICY_KIND, ROLE_KIND, TOKEN_KIND) if with_tokens else (POLICY_KIND, ROLE_KIND)
         self._secret = secret
         self._wall_ns = wall_ns
         self._running_count = 0
         self.status = ACLReplicationStatus(
-            enabled=True, source_datacenter=primary, replication_type="tokens" if with_tokens else "policies"
+            enabled=True, source_datacenter=primary_datacenter, replication_type="tokens" if with_tokens else "policies"
         )
         """The replication progress, as reported to operators."""
 

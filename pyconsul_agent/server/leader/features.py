@@ -36,14 +36,14 @@ class FeatureEnabler:
         log: Log,
         *,
         servers: Callable[[], Iterable[ServerInfo]],
-        configuration: Callable[[], Configuration],
+        raft_configuration: Callable[[], Configuration],
     ) -> None:
         self._store = store
         self._proposer = proposer
         self._config = config
         self._log = log
         self._servers = servers
-        self._raft_configuration = configuration
+        self._raft_configuration = raft_configuration
 
     async def establish(self) -> None:
         """Enable the features that all servers now support. Raises RPCError."""

@@ -56,7 +56,7 @@ class Federation:
         store: Store,
         proposer: Proposer,
         blocking: BlockingQueries,
-        remote: RemoteCaller,
+        call_remote: RemoteCaller,
         datacenters: Datacenters,
         clock: Clock,
         log: Log,
@@ -68,7 +68,7 @@ class Federation:
         self._store = store
         self._proposer = proposer
         self._blocking = blocking
-        self._call_remote = remote
+        self._call_remote = call_remote
         self._datacenters = datacenters
         self._clock = clock
         self._log = log

@@ -63,9 +63,9 @@ class TombstoneReaper:
         proposer: Proposer,
         now: Callable[[], float],
         log: Log,
-        measure: Measure = discard_measurement,
+        record_duration: Measure = discard_measurement,
     ) -> None:
-        self._record_duration = measure
+        self._record_duration = record_duration
         self._store = store
         self._proposer = proposer
         self._now = now

@@ -36,7 +36,7 @@ class PoolWatcher:
         *,
         wan: GossipPool | None,
         on_server_moved: Callable[[ServerInfo], None],
-        met: Callable[[MemberEvent], None],
+        member_event_callback: Callable[[MemberEvent], None],
         on_wan_changed: Callable[[], None] = lambda: None,
     ) -> None:
         self._directory = directory
@@ -46,7 +46,7 @@ class PoolWatcher:
         self._log = log
         self._wan = wan
         self._on_server_moved = on_server_moved
-        self._member_event_callback = met
+        self._member_event_callback = member_event_callback
         self._on_wan_changed = on_wan_changed
         self._tasks = TaskOwner(log)
 

@@ -58,7 +58,7 @@ class Importer:
     """Applies the resources of one stream. Methods raise StreamError for bad input, and RPCError if a write fails."""
 
     def __init__(
-        self, store: Store, raft: RaftNode, clock: Clock, gate: VersionGate, rows: PeeringRows, peering: Peering
+        self, store: Store, raft: RaftNode, clock: Clock, version_gate: VersionGate, rows: PeeringRows, peering: Peering
     ) -> None:
         self.exported_names: tuple[str, ...] | None = None
         """The peer's list of exported services, or None until it has been received."""
@@ -68,7 +68,7 @@ class Importer:
         self._rows = rows
         self._id = peering.id
         self._peer = peering.name
-        self._version_gate = gate
+        self._version_gate = version_gate
         self._service_sizes: dict[str, tuple[int, int]] | None = None
         """The instance count and total size in bytes of each imported service."""
         self._oversize_problems: dict[str, str] = {}

@@ -38,20 +38,21 @@ FIRST_EXCHANGE_TIMEOUT_S = 5.0
 class PeeringService:
     """Runs cluster peering on one server.
 
-    `remote` calls the leader, whether pyconsul or Consul. `change_notifier` signals changes to the stored peerings.
+    `call_remote` calls the leader, whether pyconsul or Consul. `change_notifier` signals changes to the stored
+    peerings.
     """
 
     def __init__(
         self,
         core: Core,
-        remote: RemoteCaller,
-        connect: ConnectSwitch,
+        call_remote: RemoteCaller,
+        connect_switch: ConnectSwitch,
         ensure_ca: Callable[[], Awaitable[None]],
         change_notifier: Notifier,
     ) -> None:
         self._core = core
-        self._call_remote = remote
-        self._connect_switch = connect
+        self._call_remote = call_remote
+        self._connect_switch = connect_switch
         self._change_notifier = change_notifier
         self._streams: PeeringStreams | None = None
         self._port_lock = asyncio.Lock()
@@ -62,7 +63,7 @@ class PeeringService:
             core.log.named("peering"),
             {},
             duplex={STREAM_PATH: Acceptor(self.rows, lambda: self._streams).serve},
-            unary={EXCHANGE_PATH: partial(exchange_secret, partial(remote, methods.PEERING_EXCHANGE))},
+            unary={EXCHANGE_PATH: partial(exchange_secret, partial(call_remote, methods.PEERING_EXCHANGE))},
             calls_max=CALLS_MAX,
             duplex_bytes_max=MESSAGE_BYTES_MAX,
         )

@@ -36,7 +36,7 @@ class Session:
         clock: Clock,
         rows: PeeringRows,
         peering: Peering,
-        link: LinkStatus,
+        link_status: LinkStatus,
         receive: Receive,
         send: Send,
         importer: Importer,
@@ -45,7 +45,7 @@ class Session:
         self._clock = clock
         self._rows = rows
         self._peering = peering
-        self._link_status = link
+        self._link_status = link_status
         self._receive = receive
         self._send = send
         self._stream = PeerStream(peering.peer_id, self._clock.monotonic())

@@ -103,16 +103,16 @@ class _BlockedRead:
 
 
 class _Restores:
-    """Tells which indexes a snapshot restore may have undone. `applied` returns the index of the last applied entry.
+    """Tells which indexes a snapshot restore may have undone. `applied_index` returns the last applied index.
 
     A watcher may be between two requests when the restore happens. Its next request has an index from the old state,
     and would block although its data is outdated. compat: Consul ends only the queries that are waiting at the time of
     the restore.
     """
 
-    def __init__(self, store: Store, applied: Callable[[], int]) -> None:
+    def __init__(self, store: Store, applied_index: Callable[[], int]) -> None:
         self._store = store
-        self._applied_index = applied
+        self._applied_index = applied_index
         self._recent_until = 0.0
         store.on_replaced = self._on_restore
 
@@ -136,7 +136,7 @@ class BlockingQueries:
     The dispatcher has already established that this server may serve the read (`server/reads/consistency.py`), so
     leadership is only verified again for reads that have blocked.
 
-    `basis` returns the state that a token's permissions depend on.
+    `rights_basis` returns the state that a token's permissions depend on.
     A blocked read wakes when that state changes, so that the guard authorizes the caller again. `applied` returns the
     index of the last applied entry.
     """
@@ -145,22 +145,22 @@ class BlockingQueries:
         self,
         store: Store,
         consistency: Consistency,
-        rng: random.Random,
+        random: random.Random,
         *,
-        waits: QueryTimeLimits = DEFAULT_TIME_LIMITS,
-        basis: Callable[[str], PermissionBasis] = empty_basis,
+        time_limits: QueryTimeLimits = DEFAULT_TIME_LIMITS,
+        rights_basis: Callable[[str], PermissionBasis] = empty_basis,
         applied: Callable[[], int] = lambda: 0,
         caches_replies: bool = True,
         budget: CacheBudget | None = None,
     ) -> None:
         self.cache = QueryCache(store, budget or CacheBudget(), is_enabled=caches_replies)
         self._restores = _Restores(store, applied)
-        self._rights_basis = basis
+        self._rights_basis = rights_basis
         self._store = store
         self._consistency = consistency
         self._leadership = consistency.leadership
-        self._random = rng
-        self._time_limits = waits
+        self._random = random
+        self._time_limits = time_limits
         self._deadlines = Deadlines()
         self._wake_queue = WakeQueue()
 

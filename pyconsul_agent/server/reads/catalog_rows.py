@@ -1,4 +1,4 @@
-"""Serves the DNS fast path (`agent.read_shortcuts`) directly from catalog rows: a node, or a service's instances.
+"""Serves the DNS shortcut (`agent.read_shortcuts`) directly from catalog rows: a node, or a service's instances.
 
 Implements `interfaces.dns.direct.CatalogReader`. Permissions and metrics match those of `Catalog.NodeServices` and
 `Health.ServiceNodes`. Rejecting a request is always left to those endpoints.

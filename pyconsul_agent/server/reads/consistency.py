@@ -43,9 +43,9 @@ class NotProven(NoLeader):
 class LeaderWait:
     """Lets calls wait up to `timeout_s` for a leader, and wakes them as soon as one is elected."""
 
-    def __init__(self, rng: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
+    def __init__(self, random: random.Random, timeout_s: float = HOLD_TIMEOUT_S) -> None:
         self.timeout_s = timeout_s
-        self._random = rng
+        self._random = random
         self.notifier = Notifier()
         self.forwarded: dict[Timeout, str] = {}
         """Maps the timeout of each forwarded blocking query to the address of the leader that it was sent to."""
@@ -75,10 +75,10 @@ class LeaderWait:
 class Consistency:
     """Proves leadership for reads. `ready` returns whether this leader has applied all earlier leaders' commits."""
 
-    def __init__(self, leadership: Leadership, is_ready: Callable[[], bool], wait: LeaderWait) -> None:
+    def __init__(self, leadership: Leadership, is_ready: Callable[[], bool], leader_wait: LeaderWait) -> None:
         self.leadership = leadership
         self.ready = is_ready
-        self._leader_wait = wait
+        self._leader_wait = leader_wait
 
     def is_current(self) -> bool:
         """Return whether a reply computed in this loop iteration is certainly current, without a quorum round."""

@@ -1,6 +1,6 @@
-"""A server's fast path for simple reads, from both its own agent and remote agents.
+"""A server's shortcut for simple reads, from both its own agent and remote agents.
 
-Implements `agent.read_shortcuts.ReadFastPath`.
+Implements `agent.read_shortcuts.ReadShortcuts`.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class ServerReads:
             self._log,
             shares_calls=True,
             server=lambda: core.directory.server_at(raft.leader_address),
-            retries=lambda server, error, elapsed_s: error.may_retry(is_read=True),
+            should_retry=lambda server, error, elapsed_s: error.may_retry(is_read=True),
         )
         self._own_forwarder = make_forwarder(count=meter.record_own_reads)
         self._network_forwarder = make_forwarder(count=meter.record_network_reads)
@@ -117,17 +117,17 @@ class ServerReads:
     def last_contact(self) -> int:
         return 0 if self._raft.is_leader else duration(self._raft.last_contact_s or 0.0)
 
-    def _allows_fast_path(self, stale: bool) -> bool:
+    def _allows_shortcut(self, stale: bool) -> bool:
         return not self._limiter.limits_reads and self._dispatcher.can_serve_reads(stale)
 
     def _can_serve(self, request: Any) -> bool:
         """Return whether this server may serve a read now, and knows its token."""
-        return self._allows_fast_path(request.allow_stale) and known_caller(self._tokens, request.token) is not None
+        return self._allows_shortcut(request.allow_stale) and known_caller(self._tokens, request.token) is not None
 
     # --- for other agents -----------------------------------------------------------------------------------------
 
     def serve(self, name: str, body: bytes, on_reply: ReplyCallback) -> None:
-        """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.FastPathHandler`."""
+        """Serve or forward a call that came over the network. A `runtime.rpc.served_streams.ShortcutHandler`."""
         outcome: bytes | RPCError | None = None
         request = None
         if name in SHORTCUT_METHODS and len(body) <= CALL_BYTES_MAX and NON_BLOCKING_MARKER in body:
@@ -139,7 +139,7 @@ class ServerReads:
                     request, key = call
                     if not request.require_consistent:
                         outcome = self._key_reply(key, request.token, request.allow_stale)
-                    elif not request.allow_stale and self._allows_fast_path(stale=False):
+                    elif not request.allow_stale and self._allows_shortcut(stale=False):
                         self._queue_consistent_read(key, request.token, on_reply)
                         return
             except RPCError:
@@ -156,7 +156,7 @@ class ServerReads:
         on_reply(outcome)
 
     def _decode_read(self, name: str, body: bytes) -> Any:
-        """Decode a request. Returns None unless it is a single complete read that qualifies for the fast path."""
+        """Decode a request. Returns None unless it is a single complete read that qualifies for the shortcut."""
         method = SHORTCUT_METHODS[name]
         try:
             request = decode_call(method, body)
@@ -167,7 +167,7 @@ class ServerReads:
     def _decode_key_call(self, body: bytes) -> tuple[Any, bytes] | None:
         """Return a request with this call's options, and the call's key.
 
-        Returns None if the fast path does not apply.
+        Returns None if the shortcut does not apply.
         """
         parts = split_key_call(body)
         if parts is None:

@@ -13,9 +13,9 @@ from pyconsul_agent.structs.raft import Configuration
 class ElectionDeadlineChecker:
     """Detects a cluster that has a quorum but no leader. Call `check` periodically."""
 
-    def __init__(self, cluster: Cluster, *, within_s: float) -> None:
+    def __init__(self, cluster: Cluster, *, election_limit_s: float) -> None:
         self._cluster = cluster
-        self._election_limit_s = within_s
+        self._election_limit_s = election_limit_s
         self._configuration = Configuration()
         self._index = 0
         self._servers: dict[str, Node] = {}

@@ -74,12 +74,12 @@ class Simulation:
         *,
         size: int = 4,
         voters: int = 3,
-        weather: FaultRates = DEFAULT_FAULT_RATES,
+        fault_rates: FaultRates = DEFAULT_FAULT_RATES,
         config: RaftConfig | None = None,
     ) -> None:
         self.rng = random.Random(seed)  # noqa: S311
         self.now = CLOCK_START_S
-        self.fault_rates = weather
+        self.fault_rates = fault_rates
         self.config = config or RaftConfig(
             heartbeat_timeout_s=0.3,
             election_timeout_s=0.3,
@@ -529,10 +529,10 @@ def fault_rates_for(seed: int) -> FaultRates:
 
 
 def run_seed(
-    seed: int, seconds: float = 2.0, *, weather: FaultRates | None = None, config: RaftConfig | None = None
+    seed: int, seconds: float = 2.0, *, fault_rates: FaultRates | None = None, config: RaftConfig | None = None
 ) -> Simulation:
     """Run one seed by injecting faults for `seconds` and then healing. Raises InvariantViolation."""
-    simulation = Simulation(seed, weather=weather or fault_rates_for(seed), config=config)
+    simulation = Simulation(seed, fault_rates=fault_rates or fault_rates_for(seed), config=config)
     simulation.chaos(seconds)
     simulation.settle(2.5)
     return simulation

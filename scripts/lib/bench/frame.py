@@ -57,7 +57,7 @@ def parser(doc: str | None, *, rounds: int, seconds: float) -> argparse.Argument
     arg_parser.add_argument("--rounds", type=count, default=rounds, help=f"number of rounds ({rounds})")
     arg_parser.add_argument("--seconds", type=float, default=seconds, help=f"seconds per measurement ({seconds:g})")
     arg_parser.add_argument("--against", metavar="REV", help="also measure this commit of the project")
-    arg_parser.add_argument("--general", action="store_true", help="also measure this checkout without its fast paths")
+    arg_parser.add_argument("--general", action="store_true", help="also measure this checkout without its shortcuts")
     arg_parser.add_argument("--no-consul", action="store_true", help="do not measure Consul")
     arg_parser.add_argument(
         "--net", default="127.0.60", help="agents listen on NET.11 and up, on Consul's ports (127.0.60)"

@@ -65,7 +65,7 @@ def test_only_allowlisted_routes_and_rpc_methods_accept_unknown_token():
 
 def test_method_without_access_declaration_is_rejected():
     with pytest.raises(LookupError, match=r"Status\.Ping does not declare"):
-        Guard(UnrestrictedResolver(), refused=print, methods={})(Endpoint(STATUS_PING, print))
+        Guard(UnrestrictedResolver(), on_denied=print, methods={})(Endpoint(STATUS_PING, print))
 
 
 def test_cached_response_is_invalidated_by_permission_change():

@@ -82,7 +82,7 @@ def test_write_that_waits_for_a_replay_is_dropped(line):
     simulate(scenario)
 
 
-@pytest.mark.parametrize("earlier_count", [0, 3], ids=["general path", "fast path"])
+@pytest.mark.parametrize("earlier_count", [0, 3], ids=["general path", "shortcut"])
 def test_client_does_not_repeat_a_refused_write_for_a_sender_that_has_hung_up(earlier_count):
     async def scenario(site):
         server = await site.server()

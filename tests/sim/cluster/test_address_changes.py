@@ -316,7 +316,7 @@ def test_missing_leader_is_detected_only_with_quorum_running(monkeypatch):
             await asyncio.sleep(0.5)
 
     async def scenario(run):
-        soon = ElectionDeadlineChecker(run.cluster, within_s=10)
+        soon = ElectionDeadlineChecker(run.cluster, election_limit_s=10)
         await watch(run, soon)
         with monkeypatch.context() as patch:
             patch.setattr(election, "can_campaign", lambda s: False)

@@ -62,7 +62,7 @@ class Lab:
         return self.management_secret if token == ROOT else token
 
     async def ask(self, agent, line, body=None, *, token=ROOT, timeout_s=30):
-        """Send `METHOD path` on the agent's fast path. Without an agent, ask the leader, or else any server."""
+        """Send `METHOD path` on the agent's shortcut. Without an agent, ask the leader, or else any server."""
         agent = agent or self.leader or self.servers[0]
         method, path = line.split(" ")
         if not isinstance(body, bytes):

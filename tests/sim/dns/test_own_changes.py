@@ -1,4 +1,4 @@
-"""An agent's DNS shows its own changes at once, and `use_cache` uses the fast path."""
+"""An agent's DNS shows its own changes at once, and `use_cache` uses the shortcut."""
 
 import asyncio
 import json
@@ -67,7 +67,7 @@ def test_cached_answer_stays_if_the_servers_vanish_right_after_a_change():
 
 
 @pytest.mark.parametrize("name", ["client1", "server2"])
-def test_fast_path_follows_check_updates_without_the_leader(monkeypatch, name):
+def test_shortcut_follows_check_updates_without_the_leader(monkeypatch, name):
     async def scenario(run):
         await change(run, name, "service/register", {"Name": "web", "Check": {"TTL": "1m"}})
         await asyncio.sleep(5)

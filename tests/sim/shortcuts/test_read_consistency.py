@@ -1,4 +1,4 @@
-"""Where the fast path of reads could break linearizability; tests/support/mutations.py plants each fault."""
+"""Where the shortcut of reads could break linearizability; tests/support/mutations.py plants each fault."""
 
 import asyncio
 import json

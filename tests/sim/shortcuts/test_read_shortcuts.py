@@ -1,4 +1,4 @@
-"""The fast path of reads (`agent.read_shortcuts`) in whole agents: the general path's answers."""
+"""The shortcut of reads (`agent.read_shortcuts`) in whole agents: the general path's answers."""
 
 import asyncio
 import itertools

@@ -37,7 +37,7 @@ VALUES = [b"", b"x" * 31, b"\xff" * 32, b"%b\r\n\r\nGET / HTTP/1.1\r\n\r\n", b"x
 
 @pytest.fixture(autouse=True)
 def fast(monkeypatch):
-    """The keys that the fast path has proposed."""
+    """The keys that the shortcut has proposed."""
     keys, real = [], ServerWrites._propose
 
     def propose(self, request, *args):

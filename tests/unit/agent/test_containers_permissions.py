@@ -43,7 +43,7 @@ class Tokens:
 def test_container_is_limited_by_registration_token(tmp_path):
     async def scenario():
         log, tokens = Recorder(), Tokens()
-        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
         tools = CheckDependencies(RealClock(), random.Random(1), *[None] * 8)
         registry = Registry(state, Persistence(RealFiles(), "", None, log), CheckSettings(), tools, log)
         registry.add_service(NodeService(id="payments", service="payments"), [])

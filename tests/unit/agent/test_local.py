@@ -31,7 +31,7 @@ CHECK = HealthCheck(node="n1", check_id="c", name="c", status="passing", service
 
 def make(**options):
     changes = []
-    state = LocalState(INFO, changed=lambda: changes.append(1), **options)
+    state = LocalState(INFO, on_change=lambda: changes.append(1), **options)
     return state, changes
 
 
@@ -305,7 +305,7 @@ class Servers:
 def drive(scenario, **options):
     async def whole(world):
         servers, log = Servers(), SilentLog()
-        state = LocalState(INFO, changed=lambda: sync.changed())
+        state = LocalState(INFO, on_change=lambda: sync.changed())
         sync = AntiEntropy(state, servers, log, random.Random(1), cluster_size=lambda: 3)
         task = asyncio.create_task(sync.run())
         try:

@@ -89,7 +89,7 @@ def test_responses_valid_for_consul_parse_in_any_fragments(case):
     reply = ACCEPTED_RESPONSES[case]
     for size in (len(reply), 1 + len(reply) // 2000):
         body = TailBuffer(100)
-        reader = answers.ResponseParser(body, method="GET", follows_redirects=True, takes_gzip=True)
+        reader = answers.ResponseParser(body, method="GET", follows_redirects=True, accepts_gzip=True)
         for start in range(0, len(reply), size):
             reader.feed(reply[start : start + size])
         assert (reader.has_started, reader.status // 100, body.data) == (

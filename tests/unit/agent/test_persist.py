@@ -294,7 +294,7 @@ def run_with_registry(folder, scenario, *, log=None, **settings):
     """Run `scenario(registry)` over the files of `folder`."""
 
     async def whole(world):
-        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(state, open_persistence(folder, log), CheckSettings(**settings), tools, log or Recorder())
         scenario(registry)
@@ -407,7 +407,7 @@ def test_check_with_multiple_types_logs_ignored_types_once(folder, monkeypatch):
 
 def test_critical_services_are_reaped_except_by_alias_checks(folder):
     async def whole(world):
-        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
         clock = _Clock()
         clock.boottime = world.loop.time
         registry = Registry(
@@ -434,7 +434,7 @@ def test_critical_services_are_reaped_except_by_alias_checks(folder):
 
 def test_check_registered_during_shutdown_is_saved_but_not_run(folder):
     async def whole(world):
-        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(state, open_persistence(folder), CheckSettings(), tools, Recorder())
         await registry.stop()
@@ -478,7 +478,7 @@ def on_a_disk_that_fills(folder, scenario):
         return work()
 
     async def whole(world):
-        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+        state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
         tools = CheckDependencies(_Clock(), random.Random(1), *[None] * 8)
         registry = Registry(
             state, open_persistence(folder, worker=later, files=FullFor("bad")), CheckSettings(), tools, Recorder()

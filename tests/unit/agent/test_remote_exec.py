@@ -100,7 +100,7 @@ def execute(store, program, files=None, event=EVENT):
     async def main(world):
         execution = RemoteExec(
             store, program, files or Files(), log, node="node1", datacenter="dc1", token=lambda: "t",
-            temporary=lambda: "/tmp/script",
+            make_temp_path=lambda: "/tmp/script",
         )  # fmt: skip
         await execution.run(event)
 
@@ -197,7 +197,7 @@ def test_concurrent_jobs_are_limited(monkeypatch):
 
     async def main(world):
         execution = RemoteExec(
-            store, program, Files(), log, node="node1", datacenter="dc1", token=str, temporary=str
+            store, program, Files(), log, node="node1", datacenter="dc1", token=str, make_temp_path=str
         )  # fmt: skip
         await asyncio.gather(execution.run(EVENT), execution.run(EVENT))
 

@@ -292,7 +292,7 @@ def test_sighup_reloads_without_stopping():
 
 def test_late_sync_of_removal_keeps_reregistered_service():
     node = NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {})
-    state = LocalState(node, changed=lambda: None)
+    state = LocalState(node, on_change=lambda: None)
     state.node_in_sync = True
     state.add_service(NodeService(id="web", service="web"))
     state.remove_service("web")

@@ -95,7 +95,7 @@ def with_servers(test, refusals=0):
 
     async def main():
         servers = Servers(None, refusals)
-        async with World(tls=VERIFYING_TLS, datacenter="dc1", anonymous=servers) as world:
+        async with World(tls=VERIFYING_TLS, datacenter="dc1", anonymous_service=servers) as world:
             servers.clock = world.clock
             return await test(world, servers)
 

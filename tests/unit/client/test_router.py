@@ -245,7 +245,7 @@ def test_retries_stop_at_hold_timeout():
 
 def test_rate_limit_refuses_before_sending():
     pool = Pool()
-    assert isinstance(outcome(make_router(pool, ONE, admit=lambda: False)).error, RPCRateExceeded)
+    assert isinstance(outcome(make_router(pool, ONE, admit_call=lambda: False)).error, RPCRateExceeded)
     assert pool.calls == []
 
 

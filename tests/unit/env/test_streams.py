@@ -30,7 +30,7 @@ async def listen_rpc(env, accepted):
 
 
 async def listen_gossip(env, accepted):
-    streams = GossipStreams(env.net, None, None, timeout_s=5, compress=False, spawn=None, answer=None, meter=None)
+    streams = GossipStreams(env.net, None, None, timeout_s=5, compress=False, spawn=None, responder=None, meter=None)
     streams._accept = lambda reader, writer: accepted(writer)
     return await env.net.listen(streams.protocol, "127.0.0.1", 0)
 
@@ -77,7 +77,9 @@ async def test_unstarted_gossip_stream_is_closed_with_pool():
         work.close()
         accepted.set()
 
-    streams = GossipStreams(net, None, None, timeout_s=5, compress=False, spawn=never_runs, answer=None, meter=Mock())
+    streams = GossipStreams(
+        net, None, None, timeout_s=5, compress=False, spawn=never_runs, responder=None, meter=Mock()
+    )
     listener = await net.listen(streams.protocol, "127.0.0.1", 0)
     reader, writer = await asyncio.open_connection(*listener.local)
     await accepted.wait()

@@ -194,7 +194,7 @@ class Old(Writer):
 def test_old_peer_gets_at_most_one_pre_vote_request(by_gossip, types):
     async def scene(world):
         host, events = Old(), Events()
-        peers = make_peers(host, events, knows_pre_vote=lambda server_id: by_gossip)
+        peers = make_peers(host, events, supports_pre_vote=lambda server_id: by_gossip)
         for sequence, message in enumerate((RequestPreVoteRequest(), RequestVoteRequest(), RequestPreVoteRequest())):
             peers.send(Request(sequence, LEADER, message))
             await asyncio.sleep(1)
@@ -229,7 +229,7 @@ class UnreachablePeer(Old):
 def test_absent_voter_grants_no_pre_vote(host, by_gossip):
     async def scene(world):
         events = Events()
-        peers = make_peers(host(), events, knows_pre_vote=lambda server_id: by_gossip)
+        peers = make_peers(host(), events, supports_pre_vote=lambda server_id: by_gossip)
         peers.send(Request(7, LEADER, RequestPreVoteRequest(term=2)))
         await asyncio.sleep(5)
         assert events.replies == [(7, None)]

@@ -13,7 +13,7 @@ ROUGH = FaultRates(
 
 
 def run(seed, *, voters=5):
-    simulation = Simulation(seed, size=5, voters=voters, weather=ROUGH)
+    simulation = Simulation(seed, size=5, voters=voters, fault_rates=ROUGH)
     simulation.chaos(3.0)
     simulation.settle(2.5)
     return simulation

@@ -74,18 +74,18 @@ def test_checker_detects_broken_lease_promise(monkeypatch):
         original(s, server_id, now)
 
     monkeypatch.setattr(election, "on_peer_refused", credulous)
-    assert broken_within(40, weather=CUT_AND_SUSPECT)
+    assert broken_within(40, fault_rates=CUT_AND_SUSPECT)
 
 
 @pytest.mark.heavy
 def test_lease_is_safe_under_partitions_and_false_suspicion():
-    assert not broken_within(10, weather=CUT_AND_SUSPECT)
+    assert not broken_within(10, fault_rates=CUT_AND_SUSPECT)
 
 
 @pytest.mark.parametrize("seed", range(5))
 def test_crashed_leader_is_replaced_within_a_second_at_default_timing(seed):
     fault_free = FaultRates(loss=0.0, latency_s=0.002, sync_s=0.004, crashes=0.0)
-    simulation = Simulation(seed, size=3, weather=fault_free, config=RaftConfig.scaled(5))
+    simulation = Simulation(seed, size=3, fault_rates=fault_free, config=RaftConfig.scaled(5))
     simulation.run(1.0)  # P17: the first leader within 1.5 s
     leader = simulation.leader()
     assert leader is not None

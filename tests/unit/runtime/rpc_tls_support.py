@@ -42,7 +42,7 @@ VERIFYING_TLS = make_agent_tls("server", verify_incoming=True, verify_outgoing=T
 
 def world(mine, **handlers):
     anonymous = AnonymousService(connect_enabled=False)
-    return World(tls=mine, datacenter="dc1", anonymous=anonymous, **handlers)
+    return World(tls=mine, datacenter="dc1", anonymous_service=anonymous, **handlers)
 
 
 async def query_leader(world, theirs, server=SERVER_ADDRESS):

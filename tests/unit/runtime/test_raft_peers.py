@@ -232,7 +232,7 @@ def test_vote_from_unexpected_server_is_ignored(id_, seen, counts):
 
     async def scene(world):
         events = Events()
-        peers = make_peers(Answering(id_), events, lives_at=lambda server_id, host, port: seen)
+        peers = make_peers(Answering(id_), events, was_seen_at=lambda server_id, host, port: seen)
         peers.send(Request(1, LEADER, RequestVoteRequest(protocol_version=3, term=5, candidate=b"10.0.0.2:8300")))
         await asyncio.sleep(0.01)
         ((_, reply),) = events.replies

@@ -57,11 +57,11 @@ class Local:
             storage=SqliteRaftStorage(
                 str(self.directory), blocking=self.worker, wall_ns=self.env.clock.wall_ns, log=self.log
             ),
-            machine=self.machine,
+            fsm=self.machine,
             dialer=ServerDialer(self.env.net),
             clock=self.env.clock,
             blocking=self.worker,
-            rng=random.Random(self.number),
+            random=random.Random(self.number),
             log=self.log,
             resolve=resolve,
             fatal=lambda error: pytest.fail(f"fatal: {error}"),

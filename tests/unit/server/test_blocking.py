@@ -204,7 +204,7 @@ def test_index_and_wait_long_after_a_restore(keeps_index, index, expected):
 @pytest.mark.parametrize(("index", "waited_s"), [(9, 1), (12, 10)], ids=["lost index", "index of the change"])
 def test_change_of_a_token_does_not_hide_a_lost_index(index, waited_s):
     async def scenario():
-        bench = Bench(basis=lambda secret: PermissionBasis(12, None))
+        bench = Bench(rights_basis=lambda secret: PermissionBasis(12, None))
         bench.put(5)
         bench.restore(20)
         await bench.get(keeps_index=True, min_query_index=index, max_query_time=duration(10))
@@ -343,7 +343,7 @@ def test_configured_wait_times_override_defaults():
 
 def test_blocking_read_uses_configured_default_wait():
     async def scenario():
-        bench = Bench(waits=QueryTimeLimits(default_s=5.0))
+        bench = Bench(time_limits=QueryTimeLimits(default_s=5.0))
         bench.put(3)
         started_at = asyncio.get_running_loop().time()
         await bench.get(min_query_index=9)

@@ -53,7 +53,7 @@ class Site:
             store, Consistency(self.leadership, lambda: True, LeaderWait(random.Random(1))), random.Random(1)
         )
         self.endpoint = ConfigEntries(
-            store, self.proposer, blocking, prove=self.leadership.verify, connect_enabled=False
+            store, self.proposer, blocking, verify_leadership=self.leadership.verify, connect_enabled=False
         )
 
     def write(self, entry, op="upsert"):

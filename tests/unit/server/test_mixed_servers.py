@@ -39,8 +39,10 @@ class Leader(Follower):
         self.log, gate = [], VersionGate(lambda: servers)
         self.proposer = SimpleNamespace(apply=self._propose)
         self.catalog = Catalog(self.store, self.proposer, None, None, list, gate)
-        self.txn = Txn(self.store, self.proposer, None, lambda: 0.0, ready=lambda: True, gate=gate)
-        self.entries = ConfigEntries(self.store, self.proposer, None, prove=None, connect_enabled=False, gate=gate)
+        self.txn = Txn(self.store, self.proposer, None, lambda: 0.0, ready=lambda: True, version_gate=gate)
+        self.entries = ConfigEntries(
+            self.store, self.proposer, None, verify_leadership=None, connect_enabled=False, version_gate=gate
+        )
 
     async def _propose(self, kind, body):
         self.log.append(body)

@@ -48,7 +48,14 @@ def watch(wan, members, scenario):
         for member in members:
             directory.handle_lan_event(MemberEventKind.JOIN, member)
         watcher = PoolWatcher(
-            directory, None, None, None, Recorder(), wan=wan, on_server_moved=lambda info: None, met=lambda event: None
+            directory,
+            None,
+            None,
+            None,
+            Recorder(),
+            wan=wan,
+            on_server_moved=lambda info: None,
+            member_event_callback=lambda event: None,
         )
         watcher._tasks.start(watcher._flood_forever(wan), "flood joins")
         await scenario(watcher)

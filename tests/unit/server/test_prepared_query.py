@@ -123,8 +123,8 @@ class Bench:
         )
         self.endpoint = PreparedQueries(
             self.store, self.proposer, blocking, DistanceSorter(self.store, "dc1"), datacenter="dc1",
-            draw=random.Random(1),
-            uuid=lambda: ID, other_datacenters=lambda: list(remote_replies), remote=self.remote,
+            random=random.Random(1),
+            new_uuid=lambda: ID, other_datacenters=lambda: list(remote_replies), remote=self.remote,
             tokens=UnrestrictedResolver(), log=self.log,
         )  # fmt: skip
 

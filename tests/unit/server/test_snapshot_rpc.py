@@ -137,7 +137,8 @@ def make_snapshots(raft, servers=None, remote=None, admit=everybody, log=None, *
     return Snapshots(
         raft, raft, servers or Servers(), remote, datacenter="dc1", worker=run_inline, wall_ns=lambda: 10**18,
         reach=reach_first,
-        consistent=raft.consistent, reassert=raft.reassert, admit=admit, log=log or Recorder(), **options,
+        ensure_consistent=raft.consistent, reassert_leadership=raft.reassert,
+        authorize=admit, log=log or Recorder(), **options,
     )  # fmt: skip
 
 

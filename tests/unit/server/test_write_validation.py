@@ -51,7 +51,7 @@ async def try_register(service, *existing_services):
     async def apply(kind, body):
         entries.append(body)
 
-    endpoint = Catalog(store, SimpleNamespace(apply=apply), None, near=None, datacenters=list)
+    endpoint = Catalog(store, SimpleNamespace(apply=apply), None, distance_sorter=None, datacenters=list)
     try:
         await endpoint.register(RegisterRequest(node="n", address="10.0.0.1", service=service), caller=UNRESTRICTED)
     except RPCError as error:

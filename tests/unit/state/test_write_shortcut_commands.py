@@ -46,7 +46,7 @@ def put_in_transaction(store, index, key, value):
 def history(*, general):
     """All that can be seen of drawn commands: results, rows, indexes, versions, who is woken, what is measured."""
     store, observations, rng = Store(), [], random.Random(1)
-    fsm = machine.StateMachine(store, lambda: 0.0, measure=lambda *args: observations.append(args))
+    fsm = machine.StateMachine(store, lambda: 0.0, measure_command=lambda *args: observations.append(args))
     watches = [WatchSet(rows={("kvs", b"a")}), WatchSet(prefixes={("kvs", b"b")}), WatchSet(rows={("index", b"kvs")})]
     for number, watch in enumerate(watches):
         store.watchers.register(watch, partial(observations.append, number))

@@ -196,7 +196,7 @@ TABLE = [
 
 def stream(**options):
     out = []
-    options.setdefault("zone", UTC)
+    options.setdefault("time_zone", UTC)
     return LogStream(write=out.append, wall_ns=lambda: WALL_NS, **options), out
 
 
@@ -230,7 +230,7 @@ def test_json_has_sorted_keys_and_microseconds():
 
 
 def test_zone_offset_is_printed():
-    log, out = stream(zone=timezone(timedelta(hours=-3, minutes=-30)))
+    log, out = stream(time_zone=timezone(timedelta(hours=-3, minutes=-30)))
     log.logger().info("x")
     assert out == ["2026-11-22T18:44:11.882-03:30 [INFO]  agent: x\n"]
 

@@ -1,4 +1,4 @@
-"""JSON as Go writes it: facts, and the fast path against the pure one."""
+"""JSON as Go writes it: facts, and the shortcut against the pure one."""
 
 import json
 

@@ -28,13 +28,13 @@ class ACLGate:
         tokens: TokenResolver,
         agent_tokens: OwnTokens,
         on_denied: Callable[[str, str], None],
-        servers: Caller,
+        caller: Caller,
         datacenter: str,
     ) -> None:
         """Create a gate. `on_denied` receives the route of each denied request and the token's accessor ID, or ""."""
         self._tokens = tokens
         self._agent_tokens = agent_tokens
-        self._caller = servers
+        self._caller = caller
         self._datacenter = datacenter
         self._on_denied = on_denied
 

@@ -20,14 +20,16 @@ HANDSHAKES_MAX = 4096
 
 
 class Handshakes:
-    """Runs the TLS handshakes of one listener. `limit` returns how many one client may have in progress."""
+    """Runs the TLS handshakes of one listener. `per_client_limit` returns how many one client may have in progress."""
 
-    def __init__(self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, limit: Callable[[], int]) -> None:
+    def __init__(
+        self, tls: AgentTLS, log: Log, clock: Clock, *, timeout_s: float, per_client_limit: Callable[[], int]
+    ) -> None:
         self._tls = tls
         self._log = log
         self._throttled_log = ThrottledLog(clock.monotonic)
         self._timeout_s = timeout_s
-        self._per_client_limit = limit
+        self._per_client_limit = per_client_limit
         self._under_way: dict[TLSLayer, tuple[str, asyncio.TimerHandle]] = {}
         self._clients = PeerQuotas(HANDSHAKES_MAX)
 

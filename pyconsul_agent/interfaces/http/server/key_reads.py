@@ -13,7 +13,7 @@ from binascii import b2a_base64
 from collections.abc import Callable
 from functools import partial
 
-from pyconsul_agent.agent.read_shortcuts import ReadFastPath
+from pyconsul_agent.agent.read_shortcuts import ReadShortcuts
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.compression import GZIP_BYTES_MIN, accepts_gzip
 from pyconsul_agent.interfaces.http.server.forwarded import (
@@ -41,7 +41,7 @@ from pyconsul_agent.wire.read_shortcuts import decode_key_reply, encode_key_call
 KV_ROUTE = "/v1/kv/"
 DECLINED_REQUESTS_MAX = 512
 BODY_BYTES_MAX = 8 * 1024
-"""The largest response body that this fast path handles. Longer responses are left to `forwarded`."""
+"""The largest response body that this shortcut handles. Longer responses are left to `forwarded`."""
 
 _PATH_SEGMENT = rb"[\w~@:,=+-][\w.~@:,=+-]*+"
 _PARAMETER_PATTERN = rb"(?:raw|stale|consistent|dc|token)(?:=[\w-]*+)?"
@@ -77,14 +77,14 @@ class KeyReads:
 
     def __init__(
         self,
-        fast_path: ReadFastPath,
+        shortcut: ReadShortcuts,
         forwarded_reads: ForwardedReads,
         pipeline: Pipeline,
         cache: RequestCache,
         date_header: Callable[[], bytes],
         response_batch: ResponseBatch,
     ) -> None:
-        self._reads = fast_path
+        self._shortcut = shortcut
         self._forwarded_reads = forwarded_reads
         self._pipeline = pipeline
         self._cache = cache
@@ -99,7 +99,7 @@ class KeyReads:
     def try_handle(self, data: bytes, on_done: DoneCallback) -> Outcome:
         """Return PENDING if `on_done` will receive the response to this request later, and DECLINED otherwise."""
         pipeline = self._pipeline
-        fast_reads = self._reads
+        fast_reads = self._shortcut
         if self._reload_count != pipeline.reloads:
             self._reload_count = pipeline.reloads
             self._request_shapes.clear()

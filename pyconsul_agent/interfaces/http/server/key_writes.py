@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any
 
 from pyconsul_agent.agent.delegate import Caller
-from pyconsul_agent.agent.write_shortcuts import WriteFastPath
+from pyconsul_agent.agent.write_shortcuts import WriteShortcuts
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, DoneCallback, Outcome
 from pyconsul_agent.interfaces.http.server.head import Head, accepts_whole_body
@@ -45,9 +45,9 @@ type _Form = tuple[bytes, bytes]
 
 
 class WritePath(Record):
-    """A node's write fast path, together with a factory that creates the PUT handler for a given caller."""
+    """A node's write shortcut, together with a factory that creates the PUT handler for a given caller."""
 
-    writes: WriteFastPath
+    writes: WriteShortcuts
     handler: Callable[[Caller], Handler]
 
 
@@ -92,7 +92,7 @@ class KeyWrites:
         self._request_shapes = BoundedCache[_Form, _RequestShape | None](SHAPES_MAX)
         """The cached templates by parameters and headers.
 
-        None marks a combination that this fast path cannot handle.
+        None marks a combination that this shortcut cannot handle.
         """
 
     def try_handle(self, data: bytes, on_done: DoneCallback) -> Outcome:

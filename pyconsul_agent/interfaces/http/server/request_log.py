@@ -30,7 +30,7 @@ class RequestLog:
         return finished
 
     def started_unparsed(self, request: bytes, client: str) -> FinishCallback | None:
-        """Start timing a well-formed request that the cache or a fast path handles without parsing it."""
+        """Start timing a well-formed request that the cache or a shortcut handles without parsing it."""
         method, raw_target, _ = request.split(b" ", 2)
         target = self._pipeline.locate(raw_target.decode("utf-8", "surrogateescape"), method.decode())
         return self.started(method.decode(), target, client) if isinstance(target, Target) else None

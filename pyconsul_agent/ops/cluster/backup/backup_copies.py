@@ -54,8 +54,8 @@ class BackupCopier:
         destination: Destination,
         *,
         owner: str,
-        regular: Series,
-        before_restore: Series,
+        regular_series: Series,
+        pre_restore_series: Series,
         is_intact: Callable[[str], Awaitable[bool]],
     ) -> None:
         self._env = env
@@ -63,12 +63,12 @@ class BackupCopier:
         self._bucket = destination.bucket
         self._deletes_expired = destination.prunes
         self._owner = owner
-        self._regular_series = regular
-        self._pre_restore_series = before_restore
+        self._regular_series = regular_series
+        self._pre_restore_series = pre_restore_series
         self._is_intact = is_intact
         self._log = log.named("backup")
         self._worker = env.blocking.worker("backup-copies", may_abandon=True)
-        self._overdue_s = min(max(regular.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
+        self._overdue_s = min(max(regular_series.retention.interval_s, OVERDUE_S_MIN), OVERDUE_S_MAX)
         self._save_notifier = Notifier()
         self._waiting_since: float | None = None
         self._failure: str | None = None

@@ -74,8 +74,8 @@ class Backups:
                 core.log,
                 destination,
                 owner=self._owner,
-                regular=Series(self._folder, retention),
-                before_restore=Series(pre_restore_dir, BEFORE_RESTORE_RETENTION),
+                regular_series=Series(self._folder, retention),
+                pre_restore_series=Series(pre_restore_dir, BEFORE_RESTORE_RETENTION),
                 is_intact=self._is_intact,
             )
 

@@ -56,7 +56,7 @@ class InheritedKeys:
 
     def __init__(self, core: Core, inheritance: Inheritance) -> None:
         self._core = core
-        self._state = inheritance
+        self._inheritance = inheritance
         self.changed = Notifier()
         self.has_asked = inheritance.unanswered is not None
         """Whether each server has had one chance to answer."""
@@ -65,19 +65,19 @@ class InheritedKeys:
     @property
     def public_keys(self) -> tuple[bytes, ...]:
         """The keys to encrypt for: the oldest first, and this server's own last."""
-        return (*(self._state.keys or ()), self._state.own_key or b"")
+        return (*(self._inheritance.keys or ()), self._inheritance.own_key or b"")
 
     @property
     def is_alone(self) -> bool:
         """Whether no key was inherited, although a server that has not answered may have one."""
-        return bool(self._state.unanswered) and not self._state.keys
+        return bool(self._inheritance.unanswered) and not self._inheritance.keys
 
     async def run(self) -> None:
         """Ask until every server has answered. Raises OSError."""
         raft = self._core.raft
-        while self._state.unanswered is None and not raft.has_caught_up:
+        while self._inheritance.unanswered is None and not raft.has_caught_up:
             await sleep(RETRY_S_MIN)
-        unanswered = self._state.unanswered
+        unanswered = self._inheritance.unanswered
         if unanswered is None:
             servers = raft.configuration()[0].servers or ()
             unanswered = tuple(server.id for server in servers if server.id != self._core.config.node_id)
@@ -105,14 +105,14 @@ class InheritedKeys:
         return () if evidence is None else evidence.backup_keys
 
     async def _store(self, new_keys: list[bytes], unanswered: tuple[str, ...]) -> None:
-        old_keys = self._state.keys or ()
-        usable_keys = (key for key in new_keys if key != self._state.own_key and backup.is_public_key(key))
+        old_keys = self._inheritance.keys or ()
+        usable_keys = (key for key in new_keys if key != self._inheritance.own_key and backup.is_public_key(key))
         keys = tuple(dict.fromkeys((*old_keys, *usable_keys)))[: backup.RECIPIENTS_MAX - 1]
-        state = replace(self._state, keys=keys or None, unanswered=unanswered)
-        if state != self._state:
+        state = replace(self._inheritance, keys=keys or None, unanswered=unanswered)
+        if state != self._inheritance:
             env = self._core.env
             path = f"{self._core.config.data_dir}/{FILE}"
             await env.blocking(partial(env.files.write_atomic, path, msgpack.encode(state)))
-            self._state = state
+            self._inheritance = state
             self._core.evidence.backup_keys = self.public_keys
             self.changed.notify()

@@ -30,7 +30,7 @@ class TakeoverConfirmation(RPCService):
         progress: Callable[[OperatorRequest], Awaitable[Progress]],
         log: Log,
     ) -> None:
-        self._machines = machine_list
+        self._machine_list = machine_list
         self._identity_store = identity_store
         self._earlier_cluster = earlier_cluster
         self._progress = progress
@@ -75,9 +75,9 @@ class TakeoverConfirmation(RPCService):
         if not identity_store.trust.restored:
             raise RPCError("this cluster was neither restored nor recovered: run this on the server that was")
         await self._earlier_cluster().refuse_if_alive()
-        async with self._machines.lock_for_change() as trust:
+        async with self._machine_list.lock_for_change() as trust:
             takeover_terms = replace(trust.takeover, began=identity_store.now, confirmed=identity_store.now)
-            await self._machines.publish(replace(trust, takeover=takeover_terms))
+            await self._machine_list.publish(replace(trust, takeover=takeover_terms))
         self._log.warn("the operator has declared the earlier servers lost: taking over their machines")
         return await self._progress(request)
 
@@ -86,6 +86,6 @@ class TakeoverConfirmation(RPCService):
 
         This is never automatic, because the lost changes may have removed a stolen machine.
         """
-        async with self._machines.lock_for_change() as trust:
-            await self._machines.publish(replace(trust, generation=generation + GENERATION_MARGIN))
+        async with self._machine_list.lock_for_change() as trust:
+            await self._machine_list.publish(replace(trust, generation=generation + GENERATION_MARGIN))
         self._log.warn("the operator has accepted that the servers were reverted: taking back their machines")

@@ -23,10 +23,10 @@ SERVERS_CALLED_MAX = 3
 class LeaderPolls:
     """Polls for a leader. A server reads its own Raft state, and a client asks a server."""
 
-    def __init__(self, node: ServerDelegate | ClientNode, datacenter: str, record: LeaderRecord) -> None:
+    def __init__(self, node: ServerDelegate | ClientNode, datacenter: str, leader_record: LeaderRecord) -> None:
         self._node = node
         self._datacenter = datacenter
-        self._leader_record = record
+        self._leader_record = leader_record
 
     async def run(self) -> None:
         """Poll until cancelled."""

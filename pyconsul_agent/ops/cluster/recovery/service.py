@@ -44,7 +44,7 @@ class RecoveryService:
         self._backup_worker = core.env.blocking.worker("backup reads", may_abandon=True)  # their share may hang
         self._confirmation = confirmation
         self._awaited_names = awaited_names
-        self._fatal = on_fatal
+        self._on_fatal = on_fatal
         self._examine_lock = asyncio.Lock()
 
     async def serve(self, request: RecoveryRequest) -> ServerReport:
@@ -130,4 +130,4 @@ class RecoveryService:
             await self._raft.storage.create_snapshot(archive.meta, archive.state)
         request_recovery(self._env, self._config.data_dir, {report.id: report.address})
         self._log.warn("an operator has requested a recovery from this server's data", source=source.path)
-        self._fatal(StartAgain("the cluster is being recovered from this server"))
+        self._on_fatal(StartAgain("the cluster is being recovered from this server"))

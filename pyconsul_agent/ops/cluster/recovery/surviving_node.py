@@ -55,10 +55,10 @@ class SurvivingNode:
         env: Env,
         log: Log,
         identity_store: IdentityStore,
-        exchange: EnrollmentClient,
+        enrollment_client: EnrollmentClient,
         prober: ServerProber,
         lan: GossipPool,
-        record: LeaderRecord,
+        leader_record: LeaderRecord,
         *,
         lacks_log: Callable[[], bool],
         fatal: Callable[[ConsulError], None],
@@ -67,10 +67,10 @@ class SurvivingNode:
         self._env = env
         self._log = log
         self._identity_store = identity_store
-        self._enrollment_client = exchange
+        self._enrollment_client = enrollment_client
         self._prober = prober
         self._lan = lan
-        self._leader_record = record
+        self._leader_record = leader_record
         self._lacks_log = lacks_log
         self._fatal = fatal
         self._throttled_log = ThrottledLog(env.clock.monotonic)

@@ -38,7 +38,7 @@ class FatalErrorNotifier:
         self._sender = sender
         self._env = sender.env
         self._data_dir = data_dir
-        self._receivers = get_receivers
+        self._get_receivers = get_receivers
         self._started_at = sender.env.clock.monotonic()
 
     async def send(self, reason: str) -> None:
@@ -104,7 +104,7 @@ class FatalErrorNotifier:
             else:
                 notified_receivers.append(receiver)
 
-        await run_all([post(receiver) for receiver in self._receivers()])
+        await run_all([post(receiver) for receiver in self._get_receivers()])
         return bool(notified_receivers)
 
     def _marker_files(self) -> list[str]:

@@ -27,13 +27,13 @@ from pyconsul_agent.structs.requests import DCSpecificRequest
 
 
 class TokenResolution(StoreService):
-    """Serves other agents' ACL reads. `replication` returns the status of replication from the primary datacenter."""
+    """Serves other agents' ACL reads. `replication_status` describes the replication from the primary."""
 
     def __init__(
-        self, store: Store, blocking: BlockingQueries, replication: Callable[[], ACLReplicationStatus]
+        self, store: Store, blocking: BlockingQueries, replication_status: Callable[[], ACLReplicationStatus]
     ) -> None:
         super().__init__(store, blocking)
-        self._replication_status = replication
+        self._replication_status = replication_status
 
     @rpc_handler(methods.POLICY_RESOLVE)
     async def policies(self, request: ACLPolicyBatchGetRequest, *, caller: ResolvedToken) -> ACLPolicyBatchResponse:

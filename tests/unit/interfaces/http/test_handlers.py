@@ -707,7 +707,7 @@ def test_blocking_health_reads_report_streaming_backend(query, backend, leader):
 
 
 def filtered_agent(path, expression, *, services=(), checks=()):
-    state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), changed=lambda: None)
+    state = LocalState(NodeInfo("n", "id", "10.0.0.1", "dc1", {}, {}), on_change=lambda: None)
     for service in services:
         state.add_service(service)
     for check in checks:

@@ -471,7 +471,7 @@ EDITS = st.lists(
 
 @pytest.mark.gate
 @given(raw_requests(), raw_requests(), EDITS)
-def test_fast_path_matches_parser(first, second, edits):
+def test_shortcut_matches_parser(first, second, edits):
     reader = Parsing()
     for _ in range(2):
         reader.read(b"".join(first))

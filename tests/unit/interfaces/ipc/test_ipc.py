@@ -293,7 +293,9 @@ def test_commands_require_same_permissions_as_http_routes():
 
     denied_commands = []
     tokens = OwnTokens({"default": "default"})
-    gate = CommandGate(SimpleNamespace(resolve=resolve), tokens, lambda name, _: denied_commands.append(name), node="a")
+    gate = CommandGate(
+        SimpleNamespace(resolve=resolve), tokens, lambda name, _: denied_commands.append(name), node_name="a"
+    )
     run(scenario, gate=gate)
     assert denied_commands == ["join", "leave", "reload", "monitor", "stats", "list-keys", "force-leave"]
 

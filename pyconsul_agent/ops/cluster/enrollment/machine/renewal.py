@@ -114,7 +114,7 @@ class Renewal:
     def __init__(
         self,
         identity_store: IdentityStore,
-        exchange: EnrollmentClient,
+        enrollment_client: EnrollmentClient,
         seeds: Seeds,
         lan: GossipPool,
         env: Env,
@@ -123,14 +123,14 @@ class Renewal:
         on_removed: Callable[[ConsulError], None],
     ) -> None:
         self._identity_store = identity_store
-        self._enrollment_client = exchange
+        self._enrollment_client = enrollment_client
         self._seeds = seeds
         self._lan = lan
         self._random = env.random
         self._now = env.clock.monotonic
         self._log = log
         self._throttled_log = ThrottledLog(env.clock.monotonic)
-        self._removed = on_removed
+        self._on_removed = on_removed
         self._on_grant = on_grant
         self._errors_by_server: dict[str, ConsulError] = {}
         """Each server's error in the latest round of requests."""
@@ -247,10 +247,10 @@ class Renewal:
                     record_failure(error)
                     continue
                 if reply.is_removed:
-                    self._removed(Removed(reply.refusal))
+                    self._on_removed(Removed(reply.refusal))
                     return None
                 if reply.is_retired:
-                    self._removed(WasRetired(reply.refusal))
+                    self._on_removed(WasRetired(reply.refusal))
                     return None
                 if reply.refusal:
                     record_failure(ConsulError(reply.refusal))

@@ -33,8 +33,8 @@ class ProbeResult(Record):
 class ServerProber:
     """Probes servers to find out which are running. `seeds` are the servers listed in the configuration."""
 
-    def __init__(self, exchange: EnrollmentClient, seeds: Seeds) -> None:
-        self._enrollment_client = exchange
+    def __init__(self, enrollment_client: EnrollmentClient, seeds: Seeds) -> None:
+        self._enrollment_client = enrollment_client
         self._seeds = seeds
 
     async def probe_servers(

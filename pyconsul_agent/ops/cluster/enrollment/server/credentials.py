@@ -32,7 +32,7 @@ from pyconsul_agent.structs.enrollment import (
 
 
 class Issuer(RPCService):
-    """Serves `cluster credentials`. `servers` returns the gossip addresses of the live servers."""
+    """Serves `cluster credentials`. `server_addresses` returns the gossip addresses of the live servers."""
 
     def __init__(
         self,
@@ -40,12 +40,12 @@ class Issuer(RPCService):
         machine_list: MachineList,
         *,
         now: Callable[[], int],
-        servers: Callable[[], tuple[str, ...]],
+        server_addresses: Callable[[], tuple[str, ...]],
     ) -> None:
         self._rows = rows
-        self._machines = machine_list
+        self._machine_list = machine_list
         self._now = now
-        self._server_addresses = servers
+        self._server_addresses = server_addresses
 
     @rpc_handler(enrollment.ISSUE)
     async def issue(self, request: OperatorRequest) -> Credentials:
@@ -62,7 +62,7 @@ class Issuer(RPCService):
         except ValueError as error:
             raise RPCError(str(error)) from None
         fingerprint = certificates.fingerprint(key)
-        async with self._machines.lock_for_change() as trust:
+        async with self._machine_list.lock_for_change() as trust:
             self._refuse_conflict(trust, Machine(name=name, role=role, fingerprint=fingerprint))
             expires_at = min(self._now() + request.ttl_s, rotation_due_at(trust))
             # Credentials issued between two stages of a rotation could contain a secret that a later stage drops, and
