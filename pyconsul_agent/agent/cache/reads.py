@@ -1,7 +1,7 @@
 """The agent's cache of server replies, for `?cached` over HTTP and `dns_config.use_cache`.
 
-`get` returns a cached reply, or waits until one has been fetched. `cache_table` decides freshness, expiry and size, and
-`cache_refresh` makes the calls that fill an entry and keep it up to date.
+`get` returns a cached reply, or waits until one has been fetched. `table` decides freshness, expiry and size, and
+`refresh` makes the calls that fill an entry and keep it up to date.
 """
 
 from __future__ import annotations

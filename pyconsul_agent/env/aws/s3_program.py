@@ -1,7 +1,7 @@
 """Lists, uploads and deletes objects in an S3 bucket: a program that the agent runs for each operation.
 
 It reads a JSON object with `operation`, `settings` and `arguments`. Its last line is the result as JSON, or with exit
-code 1 the cause and the fix. It runs in its own process for the reasons given in `aws_lookup`.
+code 1 the cause and the fix. It runs in its own process for the reasons given in `lookup`.
 
 Error messages from the store and from botocore can quote a request or a credential, so none of them is printed.
 """

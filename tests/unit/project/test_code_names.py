@@ -1,5 +1,6 @@
-"""The code names and paths in the contributor's pages exist."""
+"""The code names and paths in the contributor's pages and in the package's docstrings exist."""
 
+import ast
 import functools
 import re
 from pathlib import Path
@@ -12,6 +13,13 @@ SOURCE_DIRECTORIES = ("pyconsul_agent", "tests", "conformance", "scripts")
 SOURCE_PATH = re.compile(r"[\w./-]+\.(py|toml|js|mjs)")
 PYTHON_NAME = re.compile(r"@\w+|\w*[a-zA-Z]_\w+|\w+\(\)|(?:[A-Z][a-z]+){2,}")
 """A decorator, a name with an underscore, a call, or a class name of several words."""
+QUOTED_NAME = re.compile(r"`([^`\s]+)`")
+FOREIGN_NAMES = {
+    *("@file", "KEY_file", "asgi.py", "wsgi.py", "config/billing/"),
+    *("copy_with", "IPv6Address.is_global", "in_pktinfo", "net.JoinHostPort", "net.SplitHostPort"),
+    *("DeltaDiscoveryRequest", "OnFailure", "WatchServers", "healthy_deadline", "net.ipv6.ip_nonlocal_bind"),
+}
+"""What users write, and the names of libraries and other programs."""
 
 
 @functools.cache
@@ -21,7 +29,8 @@ def source_paths():
 
 @functools.cache
 def words_in(path):
-    return set(re.findall(r"@?\w+", path.read_text()))
+    """Return the words of a file, without those that it only quotes."""
+    return set(re.findall(r"@?\w+", QUOTED_NAME.sub("", path.read_text())))
 
 
 @functools.cache
@@ -30,6 +39,7 @@ def all_words():
     return set().union(*map(words_in, files)) | {path.stem for path in source_paths()}
 
 
+@functools.cache
 def paths_ending_with(suffix):
     return [path for path in source_paths() if str(path).endswith(f"/{suffix.rstrip('/')}")]
 
@@ -50,8 +60,20 @@ def resolves(name):
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
 def test_names_and_paths_exist(page):
-    names = set(re.findall(r"`([^`\s]+)`", page.read_text()))
-    assert sorted(name for name in names if not resolves(name)) == []
+    names = set(QUOTED_NAME.findall(page.read_text()))
+    assert sorted(name for name in names - FOREIGN_NAMES if not resolves(name)) == []
+
+
+@pytest.mark.gate
+def test_names_in_docstrings_exist():
+    names = {
+        (name, path.name)
+        for path in (ROOT / "pyconsul_agent").rglob("*.py")
+        for node in ast.walk(ast.parse(path.read_text()))
+        if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        for name in QUOTED_NAME.findall(str(node.value.value))
+    }
+    assert sorted((name, file) for name, file in names if name not in FOREIGN_NAMES and not resolves(name)) == []
 
 
 @pytest.mark.parametrize("name", ["@serves", "server/no_file.py", "server/nowhere/", "NO_LIMIT_MAX", "errors.Record2"])

@@ -1,4 +1,4 @@
-"""Vivaldi against the vectors of the original, and its refusals."""
+"""Vivaldi coordinates: their updates and refusals. The vectors of the original are in conformance/vectors."""
 
 import math
 import random

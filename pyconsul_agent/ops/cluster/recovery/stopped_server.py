@@ -1,7 +1,7 @@
 """Recovery from a lost quorum: examines the surviving servers' data, and requests that they continue alone.
 
 It works on the data directories of stopped agents. The request is `raft/peers.json`, which
-`server/membership/recovery` applies at the next start.
+`server.membership.recovery` applies at the next start.
 """
 
 from __future__ import annotations
