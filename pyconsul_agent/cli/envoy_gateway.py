@@ -12,7 +12,7 @@ from pyconsul_agent.config.templates import expand
 from pyconsul_agent.env.interfaces import RealInterfaces
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.primitives.hostport import endpoint, split
-from pyconsul_agent.structs.proxy_rules import LOOPBACK, STREAM_CHECKS_FIELD, stream_check_id
+from pyconsul_agent.structs.proxy_rules import LOOPBACK, stream_check_id
 from pyconsul_agent.structs.unsupported import Unsupported
 
 SUPPORTED_KINDS = ("api-gateway", "ingress-gateway", "mesh-gateway", "terminating-gateway")
@@ -75,7 +75,7 @@ def register(context: Context, api: API, kind: str, proxy_id: str) -> None:
     try:
         if kind != "api-gateway":
             service["Check"] = check
-        elif STREAM_CHECKS_FIELD in (api.json(call(LocalAgent.version), absent=404) or ()):
+        elif "PyconsulVersion" in (api.json(call(LocalAgent.version), absent=404) or ()):
             service["Check"] = {
                 "CheckID": stream_check_id(proxy_id),
                 "Name": f"{kind} connected",

@@ -8,9 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.capabilities import (
-    ANNOUNCED,
-    ANNOUNCED_BY_CLIENTS,
-    CAPABILITIES_TAG,
     RELEASE_TAG,
     is_pyconsul,
     parse_version,
@@ -70,8 +67,6 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
         "ft_fs": "1",
         "ft_si": "1",
     }
-    if options.release:
-        tags[CAPABILITIES_TAG] = ",".join(ANNOUNCED)
     if options.bootstrap or options.expect == 1:
         tags["bootstrap"] = "1"
     elif options.expect:
@@ -90,8 +85,6 @@ def server_tags(options: ServerTags, *, wan: bool = False) -> dict[str, str]:
 def client_tags(options: AgentTags, *, reconnect_timeout: str = "") -> dict[str, str]:
     """Return a client's tags. `reconnect_timeout` is a Go duration ("30m") or empty."""
     tags = _agent_tags(options, ROLE_CLIENT)
-    if options.release:
-        tags[CAPABILITIES_TAG] = ",".join(ANNOUNCED_BY_CLIENTS)
     if reconnect_timeout:
         tags["rc_tm"] = reconnect_timeout
     return tags

@@ -54,7 +54,7 @@ browse("Log out keeps a pasted token, also one that a link created", async (page
   assert.equal((await readSelf(secret)).status, 200);
 });
 
-browse("Log out says so if the servers do not revoke the token, as those of 0.11.0", async (page) => {
+browse("Log out says so if the servers do not revoke the token", async (page) => {
   const secret = await followLink(page);
   const refusal = { status: 403, body: "Permission denied: token wasn't created via login" };
   await page.route("**/v1/acl/logout*", (route) => route.fulfill(refusal), { times: 1 });

@@ -167,15 +167,13 @@ def test_keys_with_recurse_lists_the_whole_tree_or_says_how_to():
             assert "Value" not in details
 
 
-@pytest.mark.parametrize(
-    ("fields", "is_sent"), [({}, False), ({"PyconsulAdditions": True}, True), ({"PyconsulLatest": True}, True)]
-)
+@pytest.mark.parametrize(("fields", "is_sent"), [({}, False), ({"PyconsulVersion": "0.12.0"}, True)])
 def test_conditional_delete_is_not_sent_to_an_agent_that_would_ignore_the_condition(fields, is_sent):
     methods = []
 
     def answer(method, *_):
         methods.append(method)
-        return 200, {"HumanVersion": "1.10.11", "PyconsulVersion": "0.11.0", **fields} if method == "GET" else True
+        return 200, {"HumanVersion": "1.10.11", **fields} if method == "GET" else True
 
     with server(answer) as agent:
         code, _, _ = consul(agent, "config", "delete", "-kind=service-defaults", "-name=web", "-cas", "-modify-index=1")

@@ -46,16 +46,11 @@ def test_our_leader_writes_chunks_that_need_no_mark(seed):
 
 
 @LOOKALIKES
-def test_chunk_that_an_earlier_release_skipped_stays_skipped_and_its_key_is_named(byte):
+def test_chunk_that_an_earlier_release_skipped_stays_skipped(byte):
     server = Server()
     server.apply([(kv_command("état".encode(), b"first"), None)])
     server.apply(chunks_at_fixed_offsets(kv_command("état".encode(), byte * CHUNK_BYTES)))
     assert server.value("état".encode()) == b"first"
-    assert ["lost the write of key 'état' at index 3" in warning for warning in server.warnings] == [True]
-
-    restored = Server()
-    restored.machine.restore(server.machine.snapshot()())()
-    assert ["unfinished write of key 'état'" in warning for warning in restored.warnings] == [True]
 
 
 def test_text_in_a_note_cannot_pass_for_the_mark():

@@ -11,7 +11,7 @@ ERROR_NAMES = {"error", "exc", "cause", "failure", "refusal", "outcome"}
 TEXT_SEARCHES = {"startswith", "endswith", "find", "index", "count"}
 MESSAGE_NAMES = {"reason", "message", "detail", "problem", "refusal"}
 PATTERN_SEARCHES = {"search", "match", "fullmatch", "findall"}
-CAPABILITY_TAGS = {"RELEASE_TAG", "CAPABILITIES_TAG", "PROOF_TAG"}
+CAPABILITY_TAGS = {"RELEASE_TAG", "CAPABILITIES_TAG"}
 
 
 def is_error_text(node):
@@ -57,7 +57,7 @@ def reads_capability_tag(node):
     """Other modules may announce or hide a tag, but not look it up."""
 
     def is_tag(key):
-        is_literal = isinstance(key, ast.Constant) and key.value in ("pyconsul", "pyconsul_can", "proof")
+        is_literal = isinstance(key, ast.Constant) and key.value in ("pyconsul", "pyconsul_can")
         return is_literal or getattr(key, "id", "") in CAPABILITY_TAGS
 
     def is_tags(mapping):
@@ -122,7 +122,7 @@ def test_only_metadata_tables_access_system_metadata():
         (matches_error_text, "str(error) != logged", False),
         (matches_error_text, '"Permission denied" in reason', True),
         (matches_error_text, "UNKNOWN_CA in failure.message", True),
-        (reads_capability_tag, "PROOF_TAG not in member.tags", True),
+        (reads_capability_tag, "RELEASE_TAG not in member.tags", True),
         (reads_capability_tag, 'tags.get("pyconsul", "")', True),
         (reads_capability_tag, "tags[CAPABILITIES_TAG] = announced", False),
         (uses_raw_metadata, 'SystemMetadataRequest(op="delete")', True),

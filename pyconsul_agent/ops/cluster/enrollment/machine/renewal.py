@@ -10,7 +10,6 @@ from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import run_until_first_done
 from pyconsul_agent.aio.ticks import next_tick
 from pyconsul_agent.aio.timeouts import sleep
-from pyconsul_agent.capabilities import PROOF_TAG
 from pyconsul_agent.env.base import Address, Env, Resolver
 from pyconsul_agent.errors import ConsulError, Disconnected, NetError, NetTimeout, NoLeader, Removed, format_os_error
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
@@ -294,7 +293,7 @@ class Renewal:
             new_tags[AUTHORITY_TAG] = certificates.ca_fingerprint(trust.authorities[0])[:AUTHORITY_TAG_CHARACTERS]
         if not new_tags.items() <= tags.items():
             try:
-                await self._lan.set_tags({**tags, **new_tags, PROOF_TAG: "nonce"})
+                await self._lan.set_tags({**tags, **new_tags})
             except NetTimeout as error:  # the tag is set, and gossip keeps spreading it
                 self._log.debug("the generation tag has not been gossiped yet", error=str(error))
 
