@@ -14,39 +14,29 @@ STATUS_TEXT_MAX = 1024
 
 
 class Status(enum.IntEnum):
-    """The gRPC status codes that pyconsul uses. Other codes are passed through as integers."""
+    """The gRPC status codes. Other codes are passed through as integers."""
 
     OK = 0
-    CANCELLED = 1
+    CANCELED = 1
     UNKNOWN = 2
     INVALID_ARGUMENT = 3
+    DEADLINE_EXCEEDED = 4
     NOT_FOUND = 5
     ALREADY_EXISTS = 6
     PERMISSION_DENIED = 7
     RESOURCE_EXHAUSTED = 8
     FAILED_PRECONDITION = 9
     ABORTED = 10
+    OUT_OF_RANGE = 11
     UNIMPLEMENTED = 12
     INTERNAL = 13
     UNAVAILABLE = 14
+    DATA_LOSS = 15
     UNAUTHENTICATED = 16
 
 
-_STATUS_NAMES = {
-    0: "OK",
-    1: "Canceled",
-    2: "Unknown",
-    3: "InvalidArgument",
-    8: "ResourceExhausted",
-    10: "Aborted",
-    12: "Unimplemented",
-    13: "Internal",
-    14: "Unavailable",
-    5: "NotFound",
-    7: "PermissionDenied",
-    16: "Unauthenticated",
-    9: "FailedPrecondition",
-}
+_STATUS_NAMES: dict[int, str] = {status: status.name.title().replace("_", "") for status in Status} | {Status.OK: "OK"}
+"""The names as Go prints them."""
 
 
 class GRPCError(RPCError):

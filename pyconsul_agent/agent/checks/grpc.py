@@ -18,37 +18,12 @@ from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.errors import DecodeError, NetError, NetTimeout
 from pyconsul_agent.structs.base import seconds
 from pyconsul_agent.structs.checks import CheckType
+from pyconsul_agent.wire.grpc import GRPCError, Status, encode_message
 from pyconsul_agent.wire.protobuf import VARINT, bytes_field, parse_fields
 
 REPLY_BYTES_MAX = 64 * 1024
 HEALTH_PATH = "/grpc.health.v1.Health/Check"
 SERVING_STATUS_NAMES = {0: "UNKNOWN", 1: "SERVING", 2: "NOT_SERVING", 3: "SERVICE_UNKNOWN"}
-STATUS_CODE_NAMES = (
-    "OK",
-    "Canceled",
-    "Unknown",
-    "InvalidArgument",
-    "DeadlineExceeded",
-    "NotFound",
-    "AlreadyExists",
-    "PermissionDenied",
-    "ResourceExhausted",
-    "FailedPrecondition",
-    "Aborted",
-    "OutOfRange",
-    "Unimplemented",
-    "Internal",
-    "Unavailable",
-    "DataLoss",
-    "Unauthenticated",
-)
-
-
-class RPCFailed(Exception):
-    """The call ended with a gRPC error status. The message is formatted as gRPC formats it."""
-
-    def __init__(self, grpc_status: str, text: str) -> None:
-        super().__init__(f"rpc error: code = {grpc_status} desc = {text}")
 
 
 def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: int) -> Probe:
@@ -68,14 +43,14 @@ def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: i
                     lambda client: _query_health(client, service, target),
                     tls=check.grpc_use_tls,
                 )
-        except RPCFailed as error:
+        except GRPCError as error:
             return Result(CRITICAL, str(error))
         except TimeoutError, NetTimeout:
-            return Result(CRITICAL, str(RPCFailed("DeadlineExceeded", "context deadline exceeded")))
+            return Result(CRITICAL, str(GRPCError(Status.DEADLINE_EXCEEDED, "context deadline exceeded")))
         except (NetError, OSError, ValueError) as error:
             reason = f"dial tcp: {error}" if isinstance(error, ValueError) else error
             text = f'connection error: desc = "transport: Error while dialing {reason}"'
-            return Result(CRITICAL, str(RPCFailed("Unavailable", text)))
+            return Result(CRITICAL, str(GRPCError(Status.UNAVAILABLE, text)))
         if status == 1:
             return Result(PASSING, f"gRPC check {target}: success")
         return Result(CRITICAL, f"gRPC {target} serving status: {SERVING_STATUS_NAMES.get(status, str(status))}")
@@ -84,7 +59,7 @@ def probe(check: CheckType, dependencies: CheckDependencies, output_bytes_max: i
 
 
 async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
-    """Call the health service and return the serving status. Raises RPCFailed."""
+    """Call the health service and return the serving status. Raises GRPCError."""
     name = service.encode()
     message = bytes_field(1, name) if name else b""
     stream = client.h2.get_next_available_stream_id()
@@ -98,7 +73,7 @@ async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
         ("te", "trailers"),
     ]
     client.h2.send_headers(stream, headers)
-    client.h2.send_data(stream, b"\0" + len(message).to_bytes(4, "big") + message, end_stream=True)
+    client.h2.send_data(stream, encode_message(message), end_stream=True)
     await client.flush()
     body = bytearray()
     response_headers = dict[str, str]()
@@ -111,28 +86,27 @@ async def _query_health(client: HTTP2Client, service: str, target: str) -> int:
                 data = event.data or b""
                 body += data
                 if len(body) > REPLY_BYTES_MAX:
-                    raise RPCFailed("ResourceExhausted", "grpc: received message larger than max")
+                    raise GRPCError(Status.RESOURCE_EXHAUSTED, "grpc: received message larger than max")
                 client.h2.acknowledge_received_data(event.flow_controlled_length or 0, stream)
             elif isinstance(event, h2.events.StreamEnded):
                 return _parse_response_status(response_headers, bytes(body))
             elif isinstance(event, h2.events.StreamReset):
-                raise RPCFailed("Internal", f"stream terminated by RST_STREAM with error code: {event.error_code}")
-    raise RPCFailed("Unavailable", "transport is closing")
+                raise GRPCError(Status.INTERNAL, f"stream terminated by RST_STREAM with error code: {event.error_code}")
+    raise GRPCError(Status.UNAVAILABLE, "transport is closing")
 
 
 def _parse_response_status(headers: dict[str, str], body: bytes) -> int:
-    """Return the serving status from a response's headers, trailers and body. Raises RPCFailed."""
+    """Return the serving status from a response's headers, trailers and body. Raises GRPCError."""
     if headers.get(":status", "200") != "200":
-        raise RPCFailed("Unavailable", f"unexpected HTTP status code received from server: {headers[':status']}")
+        raise GRPCError(Status.UNAVAILABLE, f"unexpected HTTP status code received from server: {headers[':status']}")
     grpc_status = headers.get("grpc-status", "2")
     if grpc_status != "0":
         number = int(grpc_status) if grpc_status.isascii() and grpc_status.isdigit() and len(grpc_status) < 4 else 2
-        name = STATUS_CODE_NAMES[number] if number < len(STATUS_CODE_NAMES) else f"Code({number})"
-        raise RPCFailed(name, unquote(headers.get("grpc-message", "")))
+        raise GRPCError(number, unquote(headers.get("grpc-message", "")))
     try:
         return serving_status(body)
     except DecodeError as error:
-        raise RPCFailed("Internal", f"grpc: failed to unmarshal the received message {error}") from None
+        raise GRPCError(Status.INTERNAL, f"grpc: failed to unmarshal the received message {error}") from None
 
 
 def serving_status(body: bytes) -> int:
