@@ -21,7 +21,7 @@ PAUSE_S = 0.1
 PAUSE_S_MAX = 10.0
 POLL_S = 1.0
 """The polling interval for endpoints that do not support blocking queries."""
-_NO_VALUE = object()
+_NO_VALUE = sentinel("_NO_VALUE")
 
 
 def wait_text(seconds: float) -> str:

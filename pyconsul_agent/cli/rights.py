@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import batched
 
 from pyconsul_agent.api.endpoints import command_calls
 from pyconsul_agent.capabilities import parse_version
@@ -18,8 +19,8 @@ FIRST_VERSION_THAT_TELLS = (1, 11)
 def check_permissions(api: API, permissions: Sequence[tuple[str, str, str]]) -> list[bool]:
     """Return whether the token has each (resource, name, access) permission. Raises APIError."""
     decisions: list[bool] = []
-    for start in range(0, len(permissions), PERMISSION_QUERIES_MAX):
-        replies = api.json(command_calls.authorize(permissions[start : start + PERMISSION_QUERIES_MAX]), absent=401)
+    for some_permissions in batched(permissions, PERMISSION_QUERIES_MAX, strict=False):
+        replies = api.json(command_calls.authorize(some_permissions), absent=401)
         if replies is None:  # ACLs are disabled
             return [True] * len(permissions)
         decisions += (reply["Allow"] for reply in replies)

@@ -33,8 +33,8 @@ WRITE_HIGH_WATER_BYTES = 64 * 1024
 RETRANSMIT_S_MAX = 1.0
 """The maximum delay before stalled data is retransmitted after a link is healed."""
 
-FIN = object()
-RST = object()
+FIN = sentinel("FIN")
+RST = sentinel("RST")
 
 
 class Pipe:

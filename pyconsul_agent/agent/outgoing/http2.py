@@ -86,9 +86,7 @@ class HTTP2Client:
             hint = ": the server responded with HTTP/1" if self._buffer.startswith(b"HTTP/1") else ""
             raise ConnectionLost(f"http2: frame too large{hint}")
         await self._fill_buffer(size)
-        frame = bytes(self._buffer[:size])
-        del self._buffer[:size]
-        return frame
+        return self._buffer.take_bytes(size)
 
     async def _fill_buffer(self, size: int) -> None:
         while len(self._buffer) < size:

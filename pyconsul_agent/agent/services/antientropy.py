@@ -14,7 +14,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from itertools import groupby
+from itertools import batched, groupby
 
 from pyconsul_agent.agent.delegate import Caller
 from pyconsul_agent.agent.services.local import CheckEntry, LocalState, ServiceEntry, SyncRequest
@@ -380,9 +380,9 @@ class AntiEntropy:
 
         for _, kind in groupby(self._state.plan(), lambda write: (write.node, bool(write.services))):
             writes = list(kind)
-            for start in range(0, len(writes), CONCURRENT_WRITES_MAX):
+            for some_writes in batched(writes, CONCURRENT_WRITES_MAX, strict=False):
                 prior_failure_count = len(failures)
-                await run_all([attempt(write) for write in writes[start : start + CONCURRENT_WRITES_MAX]])
+                await run_all([attempt(write) for write in some_writes])
                 # A whole batch failed, so the servers are probably unreachable.
                 if len(failures) - prior_failure_count == CONCURRENT_WRITES_MAX:
                     break

@@ -21,6 +21,7 @@ import socket
 import sys
 import time
 from collections.abc import Sequence
+from itertools import batched
 
 from pyconsul_agent.aio.timeouts import POLL_S, sleep
 
@@ -68,8 +69,8 @@ async def start(path: str, lifetime_s: float) -> socket.socket:
 def send(sender: socket.socket, sockets: Sequence[socket.socket]) -> None:
     """Put copies of sockets into a keeper's mailbox. Raises OSError."""
     descriptors = [sock.fileno() for sock in sockets]
-    for first in range(0, len(descriptors), SOCKETS_PER_MESSAGE):
-        socket.send_fds(sender, [b"1"], descriptors[first : first + SOCKETS_PER_MESSAGE])
+    for some_descriptors in batched(descriptors, SOCKETS_PER_MESSAGE, strict=False):
+        socket.send_fds(sender, [b"1"], some_descriptors)
 
 
 async def collect(path: str) -> list[socket.socket]:

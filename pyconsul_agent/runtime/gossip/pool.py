@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Coroutine, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
+from itertools import batched
 from typing import Any
 
 from pyconsul_agent.aio.log import Log
@@ -232,8 +233,7 @@ class GossipPool:
     async def _join(self, targets: Sequence[tuple[str, Address]], errors: list[str]) -> int:
         """Join the targets and return how many responded. The reasons for failures are appended to `errors`."""
         count = 0
-        for start in range(0, len(targets), JOIN_PARALLEL_MAX):
-            batch = targets[start : start + JOIN_PARALLEL_MAX]
+        for batch in batched(targets, JOIN_PARALLEL_MAX, strict=False):
             for (_, address), reason in zip(batch, await self._push_pull(batch), strict=True):
                 if reason is None:
                     count += 1

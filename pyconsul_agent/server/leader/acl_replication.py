@@ -7,6 +7,7 @@ differences, and then deletes and writes rows. After a failure, the task does a 
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
+from itertools import batched
 from typing import Any
 
 from pyconsul_agent.acl.filters import HIDDEN
@@ -189,8 +190,8 @@ class ACLReplication:
         deleted_ids = sorted(
             key for key, row in local_rows.items() if key not in remote_rows or _is_another_token(row, remote_rows[key])
         )
-        for offset in range(0, len(deleted_ids), FETCH_ROWS):
-            await propose(self._proposer, *kind.delete(deleted_ids[offset : offset + FETCH_ROWS]))
+        for some_ids in batched(deleted_ids, FETCH_ROWS, strict=False):
+            await propose(self._proposer, *kind.delete(some_ids))
         for key in deleted_ids:
             del local_rows[key]
         # A hash joins a row's texts, so it stays the same if characters only move from one text to the next.
@@ -202,8 +203,7 @@ class ACLReplication:
         if kind is not TOKEN_KIND:
             for rows in _batches(_rows_with_name_conflicts(local_rows, remote_rows)):
                 await propose(self._proposer, *kind.set(rows))
-        for offset in range(0, len(ids_to_fetch), FETCH_ROWS):
-            batch_ids = tuple(ids_to_fetch[offset : offset + FETCH_ROWS])
+        for batch_ids in batched(ids_to_fetch, FETCH_ROWS, strict=False):
             reply = await self._call_remote(
                 kind.batch, kind.batch.request(**common_args, **{kind.ids_field: batch_ids})
             )

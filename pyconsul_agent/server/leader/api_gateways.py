@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from itertools import groupby
+from itertools import batched, groupby
 
 from pyconsul_agent.aio.pacing import run_paced
 from pyconsul_agent.env.base import Clock
@@ -34,10 +34,8 @@ async def reconcile_gateways(store: Store, proposer: Proposer, clock: Clock, dat
     writes = await run_paced(pending_writes(store.tables, to_go_time(clock.wall_ns()), rule_problems))
     for _, group in groupby(writes, key=lambda write: entry_kind(write.entry)):
         same_kind_items = list(group)
-        for start in range(0, len(same_kind_items), CONCURRENT_WRITES_MAX):
-            results = await asyncio.gather(
-                *map(apply, same_kind_items[start : start + CONCURRENT_WRITES_MAX]), return_exceptions=True
-            )
+        for some_items in batched(same_kind_items, CONCURRENT_WRITES_MAX, strict=False):
+            results = await asyncio.gather(*map(apply, some_items), return_exceptions=True)
             for result in results:
                 if result is not None:
                     raise result

@@ -6,6 +6,7 @@ This runs on the leader, so that it depends on neither a check runner nor an ACL
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from itertools import batched
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.pacing import run_paced
@@ -66,8 +67,8 @@ class UnattendedChecks:
             if self._now() - started_at >= UNATTENDED_TIMEOUT_S
         ]
         try:
-            for start in range(0, len(overdue_checks), OPERATIONS_MAX):
-                await self._write(tuple(self._failure_ops(overdue_checks[start : start + OPERATIONS_MAX])))
+            for some_checks in batched(overdue_checks, OPERATIONS_MAX, strict=False):
+                await self._write(tuple(self._failure_ops(some_checks)))
             for agent in [
                 agent
                 for agent, started_at in self._runner_gone_since.items()

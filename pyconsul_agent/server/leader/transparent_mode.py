@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import batched
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep
@@ -81,8 +82,7 @@ class TransparentMode:
 
     async def _assign_instance_ips(self) -> None:
         rows = virtual_ip.instances_without_address(self._store.tables)
-        for start in range(0, len(rows), WRITES_PER_BATCH):
-            batch = rows[start : start + WRITES_PER_BATCH]
+        for batch in batched(rows, WRITES_PER_BATCH, strict=False):
             for outcome in await asyncio.gather(*map(self._rewrite_instance, batch), return_exceptions=True):
                 if isinstance(outcome, BaseException):
                     raise outcome
