@@ -29,6 +29,14 @@ def test_agent_command_names_missing_dependencies():
     assert done.returncode == 1 and done.stderr.startswith("Error: this command needs ")
 
 
+@pytest.mark.process
+@pytest.mark.parametrize("module", DEPENDENCIES)
+def test_embedded_agent_names_the_one_missing_dependency_if_it_loads_it(module):
+    program = f"import sys; sys.modules[{module!r}] = None; from pyconsul_agent.sync import Agent"
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0 or f"needs {module}, which is not installed" in done.stderr, done.stderr
+
+
 def test_dependency_list_matches_project():
     lines = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     names = {line.partition(">=")[0].removeprefix("google-") for line in lines} - {"uvloop"}  # Linux only
