@@ -32,7 +32,7 @@ class RaftStatus:
 
     running: bool
     _config: RaftConfig
-    _me: Server
+    _local_server: Server
     _clock: Clock
     _raft: Raft
     _applier: Applier
@@ -244,7 +244,7 @@ class RaftStatus:
 
     def stats(self) -> dict[str, str]:
         """Return the Raft section of `consul info`."""
-        return raft_stats(self._raft, self._me, self._applier, self._config, self._clock.boottime())
+        return raft_stats(self._raft, self._local_server, self._applier, self._config, self._clock.boottime())
 
     def on_leadership(self, callback: Callable[[bool, int], None]) -> None:
         """Call `callback(is_leader, term)` whenever this server gains or loses leadership."""
