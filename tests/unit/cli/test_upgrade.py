@@ -302,8 +302,6 @@ def test_upgrade_uses_a_newer_system_python_if_its_own_lacks_venv(system, monkey
 
 
 def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path, monkeypatch):
-    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 11, 0))
-    monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)  # so that this process switches
     (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
     for arguments in (("install", "-bind=10.0.0.9"), ("upgrade", "2")):
         code, _, err = command(*arguments)
