@@ -5,6 +5,7 @@ import errno
 import os
 import socket
 import stat
+from unittest.mock import patch
 
 import pytest
 
@@ -218,3 +219,12 @@ def test_record_of_a_later_release_is_read(machine):
     switched.save(machine)
     switched.RECORD_FILE.write_text(switched.RECORD_FILE.read_text().replace("{", '{"later": 1,', 1))
     assert switched.read() == machine
+
+
+def test_drop_in_leaves_no_directory_behind_although_its_first_write_was_killed(tmp_path):
+    path = tmp_path / "consul.service.d" / "pyconsul.conf"
+    with patch("os.replace"):
+        switched.write_file(path, "[Service]\n")
+    switched.write_file(path, "[Service]\n")
+    consul_unit.remove_drop_in(path)
+    assert list(tmp_path.iterdir()) == []
