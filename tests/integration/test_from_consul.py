@@ -290,6 +290,7 @@ def test_server_switches_and_goes_back_although_killed_at_each_step(site):
     if site.layout is not PACKAGE:
         pytest.skip("the package has every step of the role, and more")
     machine = site.leader_last()[0]
+    machine.ok("consul kv put precious 1")
     steps = consul_machines.run_with_kills(machine, "-from-consul")
     assert {"signal 9 (1)", f"os.rename {site.layout.program} (1)"} <= set(steps)
     site.until_voters(3)
