@@ -15,7 +15,7 @@ from pyconsul_agent.structs.snapshot import Archive, SnapshotAnswer
 from pyconsul_agent.structs.subscribe import SubscribeRequest
 
 
-class Caller(Protocol):
+class RPCCaller(Protocol):
     """Makes RPC calls: directly to the local dispatcher on a server, and through the router on a client."""
 
     async def call[RequestT, ReplyT](self, method: Method[RequestT, ReplyT], request: RequestT) -> ReplyT:
@@ -44,7 +44,7 @@ class Snapshotter(Protocol):
         """Save or restore a snapshot. `archive` is read only for a restore. Raises ConsulError with Consul's text."""
 
 
-class Delegate(Caller, Snapshotter, Protocol):
+class Delegate(RPCCaller, Snapshotter, Protocol):
     """A server node or a client node."""
 
     @property

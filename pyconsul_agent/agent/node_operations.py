@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.services.registry import Registry
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import run_all
@@ -38,7 +38,12 @@ class NodeOperationWorker:
     """
 
     def __init__(
-        self, registry: Registry, caller: Caller, agent_token: Callable[[], str], resync: Callable[[], None], log: Log
+        self,
+        registry: Registry,
+        caller: RPCCaller,
+        agent_token: Callable[[], str],
+        resync: Callable[[], None],
+        log: Log,
     ) -> None:
         self._registry = registry
         self._caller = caller

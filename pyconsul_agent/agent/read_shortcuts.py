@@ -2,7 +2,7 @@
 
 A *plain read* is a single RPC read in this datacenter that does not block and does not use the agent's cache. Only a
 read of a single key may be `consistent`. Its HTTP or DNS response is a pure function of the request and the reply. The
-general path (a job that calls `Caller.call`) defines every response, and handles whatever the shortcut cannot
+general path (a job that calls `RPCCaller.call`) defines every response, and handles whatever the shortcut cannot
 reproduce exactly.
 
 1. **On a server that may serve the read** (a leader within its lease, or any server for a stale read), a key is served
@@ -27,7 +27,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Protocol
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.methods import Method
@@ -86,13 +86,13 @@ class _SuspendingCaller:
 
 
 SUSPENDING_CALLER = _SuspendingCaller()
-"""The `Caller` for handlers that `PlainRead` runs. They must not await anything else."""
+"""The `RPCCaller` for handlers that `PlainRead` runs. They must not await anything else."""
 
 
 class ReceivedReply:
-    """The `Caller` for a handler that moves to the general path after the reply to its first call has arrived."""
+    """The `RPCCaller` for a handler that moves to the general path after the reply to its first call has arrived."""
 
-    def __init__(self, reply_data: bytes, shortcut: ReadShortcuts, server_caller: Caller) -> None:
+    def __init__(self, reply_data: bytes, shortcut: ReadShortcuts, server_caller: RPCCaller) -> None:
         self._reply_data: bytes | None = reply_data
         self._shortcut = shortcut
         self._server_caller = server_caller

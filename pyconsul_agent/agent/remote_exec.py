@@ -17,7 +17,7 @@ import binascii
 import json
 from collections.abc import Awaitable, Callable
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.events import Event
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import timeout
@@ -45,7 +45,7 @@ TEMP_DIRECTORY = "/tmp"  # noqa: S108 - the file names are unpredictable
 WriteKey = Callable[[str, bytes], Awaitable[None]]
 
 
-class Job(Record):
+class RemoteCommand(Record):
     """A remote exec job: a shell command, a program with arguments, or a script."""
 
     command: str
@@ -70,7 +70,7 @@ def read_target(payload: bytes | None) -> tuple[str, str]:
     return prefix.strip("/"), session
 
 
-def read_job(value: bytes | None) -> Job:
+def read_job(value: bytes | None) -> RemoteCommand:
     """Parse a job from a key's value. Raises DecodeError."""
     spec = _parse_json_object(value or b"")
     command, arguments, script, wait = (spec.get(key) for key in ("Command", "Args", "Script", "Wait"))
@@ -85,7 +85,7 @@ def read_job(value: bytes | None) -> Job:
         raise DecodeError("the command of a remote exec job contains a NUL character")
     wait_s = wait / 1e9 if isinstance(wait, int | float) and not isinstance(wait, bool) else 0.0
     text = command if isinstance(command, str) else ""
-    return Job(text, tuple(argv), script_bytes, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
+    return RemoteCommand(text, tuple(argv), script_bytes, min(max(wait_s, WAIT_S_MIN), WAIT_S_MAX))
 
 
 def _parse_json_object(data: bytes) -> dict[str, object]:
@@ -153,7 +153,7 @@ class RemoteExec:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: RPCCaller,
         process: Process,
         files: Files,
         log: Log,
@@ -203,7 +203,7 @@ class RemoteExec:
         exit_code = await self._execute(job, write)
         await write("exit", str(exit_code).encode())
 
-    async def _read_job(self, prefix: str, session: str) -> Job | None:
+    async def _read_job(self, prefix: str, session: str) -> RemoteCommand | None:
         """Read the job from any server, and fall back to the leader if that server does not have it yet."""
         key = f"{prefix}/{session}/job".encode("utf-8", "surrogateescape")
         for stale in (True, False):
@@ -220,7 +220,7 @@ class RemoteExec:
         if not await self._caller.call(KVS_APPLY, request):
             raise _SessionEnded(f"write of {key} failed")
 
-    async def _execute(self, job: Job, write: WriteKey) -> int:
+    async def _execute(self, job: RemoteCommand, write: WriteKey) -> int:
         """Run the job and return its exit code. On any exit, stop the program and remove the script file."""
         script = ""
         arguments = list(job.arguments)

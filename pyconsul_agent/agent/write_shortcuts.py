@@ -2,7 +2,7 @@
 
 A *plain write* changes one key in this datacenter, with or without a lock or check-and-set. A client agent relays it
 to a server (if it is a PUT), and the leader proposes it. Each of them may take the shortcut or not, independently. The
-general path (a job that calls `Caller.call`) defines every response and every log entry.
+general path (a job that calls `RPCCaller.call`) defines every response and every log entry.
 
 1. The leader checks its leadership and the caller's rights for each request, in the callback that proposes it.
 2. The RPC and the log entry have the bytes that the general path would give them. The response follows when the entry

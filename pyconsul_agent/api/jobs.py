@@ -1,4 +1,4 @@
-"""`Job`, which runs a coroutine in the background: in a thread for a blocking caller, and otherwise in a task."""
+"""`BackgroundJob`, which runs a coroutine in a thread for a blocking caller, and otherwise in a task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from pyconsul_agent.api.log import LOG
 SLOW_CALLBACK_S = 10.0
 
 
-class Job:
+class BackgroundJob:
     """A background job that starts immediately. `work` must await only the caller that is passed to it."""
 
     def __init__(self, name: str, caller: Caller, work: Callable[[Caller], Coroutine[Any, Any, None]]) -> None:
@@ -67,7 +67,7 @@ async def call_back(caller: Caller, callback: Callable[..., object] | None, labe
         LOG.warning("%s has not returned after %g s and is delaying later callbacks", label, SLOW_CALLBACK_S)
 
     try:
-        timer = Job(f"{label}: timer", caller, warn_if_slow)
+        timer = BackgroundJob(f"{label}: timer", caller, warn_if_slow)
     except RuntimeError as error:  # no thread can start, as during shutdown; the callback must still run
         LOG.debug("running %s without the slow-callback timer: %s", label, error)
         timer = None

@@ -13,7 +13,7 @@ from pyconsul_agent.api.calls import PARSE_ERRORS, ReadOptions
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.endpoints.kv_calls import Entry, read_tree
 from pyconsul_agent.api.errors import RequestFailed, is_passing
-from pyconsul_agent.api.jobs import Job, LatestValueQueue, call_back, check_callback
+from pyconsul_agent.api.jobs import BackgroundJob, LatestValueQueue, call_back, check_callback
 from pyconsul_agent.api.local_copy import LocalCopy
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.api.shielding import shielded
@@ -62,9 +62,9 @@ class _LiveSettingsBase(Generic[S]):  # noqa: UP046 - `get_type_hints` cannot se
         self._watch: Watch[list[Entry]] | None = None
         self._has_warned_of_defaults = False
         self._saved_keys: dict[str, str] | None = None
-        self._job: Job | None = None
+        self._job: BackgroundJob | None = None
         self._is_closed = False
-        self._on_change_job: Job | None = None
+        self._on_change_job: BackgroundJob | None = None
         self._report_queue: LatestValueQueue[S] = LatestValueQueue()
         self._save_queue: LatestValueQueue[tuple[dict[str, str], bool]] = LatestValueQueue()
 
@@ -227,10 +227,10 @@ class _LiveSettingsBase(Generic[S]):  # noqa: UP046 - `get_type_hints` cannot se
                     await call_back(caller, self._on_change, description, value)
 
         if self._on_change is not None and self._value is not None and report_queue.put(self._value):
-            self._on_change_job = Job(description, self._caller, report_all)
+            self._on_change_job = BackgroundJob(description, self._caller, report_all)
 
     def _start(self, work: Callable[[Caller], Any]) -> None:
-        self._job = Job(f"settings {self._keys.folder}", self._caller, work)
+        self._job = BackgroundJob(f"settings {self._keys.folder}", self._caller, work)
 
     async def _stop(self) -> None:
         self._is_closed = True

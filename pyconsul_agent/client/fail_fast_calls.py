@@ -10,7 +10,7 @@ from pyconsul_agent.telemetry.meters import RPCMeter
 
 
 class FailFastCalls:
-    """Makes reads that fail promptly if there is no leader. Implements `agent.delegate.Caller`.
+    """Makes reads that fail promptly if there is no leader. Implements `agent.delegate.RPCCaller`.
 
     A server blocks a default-consistency read until there is a leader. Once the leader is known to be missing, each
     such read is therefore preceded by `Status.Leader`, which never blocks.

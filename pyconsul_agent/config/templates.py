@@ -50,7 +50,7 @@ class Candidate:
     """An address that a template may choose."""
 
     def __init__(self, interface_address: InterfaceAddress) -> None:
-        self.given = interface_address
+        self.interface_address = interface_address
         length = f"/{interface_address.prefix_length}" if interface_address.prefix_length else ""
         self.ip: IPv4Interface | IPv6Interface = ip_interface(interface_address.ip + length)
 
@@ -152,7 +152,7 @@ def _interface_addresses(addresses: list[Candidate], name: str) -> list[Candidat
 
     compat: Consul always reads the name as a pattern, so `eth1` can select the address of `eth10`.
     """
-    named = [candidate for candidate in addresses if candidate.given.interface == name]
+    named = [candidate for candidate in addresses if candidate.interface_address.interface == name]
     matches = named or _include(addresses, "name", name)
     return _sort([candidate for candidate in matches if candidate.forwardable], "type,size")
 
@@ -168,7 +168,7 @@ _SOURCE_FUNCTIONS: dict[str, Callable[..., list[Candidate]]] = {
     "GetPrivateInterfaces": _private_addresses,
     "GetPublicInterfaces": _public_addresses,
     "GetDefaultInterfaces": lambda addresses: [
-        candidate for candidate in addresses if candidate.given.is_default_route
+        candidate for candidate in addresses if candidate.interface_address.is_default_route
     ],
 }
 
@@ -179,7 +179,7 @@ _SOURCE_FUNCTIONS: dict[str, Callable[..., list[Candidate]]] = {
 def _matches(candidate: Candidate, selector: str, pattern: str) -> bool:
     selector = selector.lower()
     if selector in ("name", "address"):
-        text = candidate.given.interface if selector == "name" else candidate.given.ip
+        text = candidate.interface_address.interface if selector == "name" else candidate.interface_address.ip
         return _contains_match(pattern, text)
     if selector in ("type", "network", "rfc", "size") and "|" in pattern:
         return any(_matches(candidate, selector, alternative) for alternative in pattern.split("|"))
@@ -205,7 +205,7 @@ def _matches(candidate: Candidate, selector: str, pattern: str) -> bool:
 def _has_flag(candidate: Candidate, flag: str) -> bool:
     flags = {
         "up": True,
-        "loopback": candidate.given.is_loopback,
+        "loopback": candidate.interface_address.is_loopback,
         "forwardable": candidate.forwardable,
         "global unicast": not (candidate.ip.is_loopback or candidate.ip.is_link_local or candidate.ip.is_multicast),
         "link-local unicast": candidate.ip.is_link_local,
@@ -231,9 +231,9 @@ def _exclude(addresses: list[Candidate], selector: str, pattern: str) -> list[Ca
 
 
 _SORT_KEYS: dict[str, Callable[[Candidate], tuple[object, ...]]] = {
-    "name": lambda candidate: (candidate.given.interface,),
+    "name": lambda candidate: (candidate.interface_address.interface,),
     "address": lambda candidate: (candidate.ip.version, int(candidate.ip.ip)),
-    "default": lambda candidate: (not candidate.given.is_default_route,),
+    "default": lambda candidate: (not candidate.interface_address.is_default_route,),
     "private": lambda candidate: (not candidate.is_in(NETWORKS_BY_RFC["6890"]),),
     "port": lambda candidate: (),
     "size": lambda candidate: (-candidate.ip.network.num_addresses,),
@@ -271,7 +271,7 @@ def _unique(addresses: list[Candidate], name: str) -> list[Candidate]:
 
 
 def _attribute_text(candidate: Candidate, name: str) -> str:
-    texts = {"address": candidate.given.ip, "name": candidate.given.interface}
+    texts = {"address": candidate.interface_address.ip, "name": candidate.interface_address.interface}
     if name not in texts:
         raise Refused(f"unsupported attribute name {quote(name)}")
     return texts[name]
@@ -308,7 +308,9 @@ def _math(addresses: list[Candidate], operation: str, change: str) -> list[Candi
     steps = _parse_number(change)
     try:
         return [
-            Candidate(replace(candidate.given, ip=str(_math_base_address(candidate, operation, steps) + steps)))
+            Candidate(
+                replace(candidate.interface_address, ip=str(_math_base_address(candidate, operation, steps) + steps))
+            )
             for candidate in addresses
         ]
     except ValueError:

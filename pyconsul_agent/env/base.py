@@ -106,13 +106,13 @@ class Net(Protocol):
         port is closed.
         """
 
-    async def group(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
+    async def join_multicast(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
         """Join a multicast group on the network of the local address `host`.
 
         Other processes on this machine may receive the same datagrams. Raises NetError.
         """
 
-    async def questions(
+    async def serve_udp(
         self,
         try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],

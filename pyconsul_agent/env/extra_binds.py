@@ -26,7 +26,7 @@ class NetWithExtraBinds:
         self.connect = net.connect
         self.connect_unix = net.connect_unix
         self.listen_unix = net.listen_unix
-        self.group = net.group
+        self.join_multicast = net.join_multicast
 
     async def listen(
         self, factory: Callable[[], asyncio.BaseProtocol], host: str, port: int, **options: Any
@@ -46,7 +46,7 @@ class NetWithExtraBinds:
         """Bind a UDP port. Raises NetError if `host` cannot be bound."""
         return await self._bind_udp(lambda ip: self._net.datagrams(receive, ip, port, **options), host, port)
 
-    async def questions(
+    async def serve_udp(
         self,
         try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],
@@ -54,7 +54,7 @@ class NetWithExtraBinds:
         port: int,
     ) -> Datagrams:
         """Bind a UDP port for a request-response server. Raises NetError if `host` cannot be bound."""
-        return await self._bind_udp(lambda ip: self._net.questions(try_fast_reply, receive, ip, port), host, port)
+        return await self._bind_udp(lambda ip: self._net.serve_udp(try_fast_reply, receive, ip, port), host, port)
 
     async def _bind_udp(self, bind: Callable[[str], Awaitable[Datagrams]], host: str, port: int) -> Datagrams:
         group = _DatagramsGroup(await bind(host))

@@ -33,7 +33,7 @@ class _ListeningNet:
         self._own_address = own_address
         self.listen = net.listen
         self.listen_unix = net.listen_unix
-        self.questions = net.questions
+        self.serve_udp = net.serve_udp
 
     async def connect(self, factory: Any, host: str, port: int, **options: Any) -> Any:
         if (host, port) != self._own_address:
@@ -43,7 +43,7 @@ class _ListeningNet:
     async def connect_unix(self, factory: Any, path: str) -> NoReturn:
         raise DialError(NETWORK_DISABLED_ERROR)
 
-    async def group(self, receive: Any, group: Address, host: str) -> NoReturn:
+    async def join_multicast(self, receive: Any, group: Address, host: str) -> NoReturn:
         raise NetError(NETWORK_DISABLED_ERROR)
 
     async def datagrams(

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from queue import SimpleQueue
 from typing import Any
 
-Job = tuple[Callable[[], Any], "asyncio.Future[Any]"]
+_Work = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
 ABANDON_AFTER_S = 0.5
 
@@ -23,7 +23,7 @@ class RealWorker:
 
     def __init__(self, name: str, *, queue_max: int, may_abandon: bool = False) -> None:
         self._close_timeout_s = ABANDON_AFTER_S if may_abandon else None
-        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
+        self._jobs: SimpleQueue[_Work | None] = SimpleQueue()
         self._thread = threading.Thread(target=_run, args=(self._jobs,), name=name, daemon=True)
         self._finalizer = weakref.finalize(self, self._jobs.put, None)
         self._slots = asyncio.Semaphore(queue_max)
@@ -49,7 +49,7 @@ class RealWorker:
             await asyncio.to_thread(self._thread.join, self._close_timeout_s)
 
 
-def _run(jobs: SimpleQueue[Job | None]) -> None:
+def _run(jobs: SimpleQueue[_Work | None]) -> None:
     while (job := jobs.get()) is not None:
         _run_job(*job)
         del job  # it may hold a whole snapshot

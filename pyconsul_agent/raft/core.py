@@ -300,7 +300,7 @@ class Raft:
                 should_revert = s.revert_dispatched = True
         # Do this first, because a committed entry may set the log ID.
         committed_entries = () if install or should_revert or not has_room else self._take_committed()
-        hard_state = self._hard_state() if s.hard_dirty or s.log_identity_dirty else None
+        hard_state = self._hard_state() if s.hard_state_dirty or s.log_identity_dirty else None
         needs_trim = log.truncate_from is not None or log.compact_to is not None or s.settle
         needs_storage = bool(entries) or hard_state is not None or install is not None or should_revert or needs_trim
         if not needs_storage:
@@ -314,7 +314,7 @@ class Raft:
         settle = s.settle
         log.truncate_from = log.compact_to = None
         s.settle = False
-        s.storing, s.hard_storing, s.hard_dirty = True, s.hard_dirty, False
+        s.storing, s.hard_state_storing, s.hard_state_dirty = True, s.hard_state_dirty, False
         s.storing_since = now
         s.log_identity_dirty = False
         return self._emit(
@@ -361,7 +361,7 @@ class Raft:
         """Record that a Ready with `must_sync` is stored. Call this once for each such Ready, and for no others."""
         s = self._s
         assert s.storing, "advance was called without a pending Ready that has data to store"
-        s.storing = s.hard_storing = False
+        s.storing = s.hard_state_storing = False
         s.log.mark_stable(completed_work.stable_index)
         if s.installing is not None and s.installing.dispatched:
             follower.finish_snapshot_install(s, completed_work, now)

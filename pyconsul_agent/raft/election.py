@@ -63,7 +63,7 @@ def tick(s: State, now: float) -> None:
         become_follower(s, now)  # we campaigned for a transfer, but another server won this term
         return
     if _is_campaigning(s):
-        if s.hard_dirty or s.hard_storing:
+        if s.hard_state_dirty or s.hard_state_storing:
             # Our vote is not durable yet, so no request has been sent. A new term would only add another write, and
             # with a disk that is slower than this timer no election would ever finish.
             s.timer_at = _quick_retry_deadline(s, now)
@@ -76,7 +76,11 @@ def tick(s: State, now: float) -> None:
     if last_contact_at is not None and now - last_contact_at < timeout:
         s.timer_at = max(last_contact_at + timeout * (1.0 + TIMER_JITTER_FRACTION * s.rng.random()), now)
         return
-    if last_contact_at is not None and (s.hard_dirty or s.hard_storing) and now - last_contact_at < STALL_TIMEOUT_S:
+    if (
+        last_contact_at is not None
+        and (s.hard_state_dirty or s.hard_state_storing)
+        and now - last_contact_at < STALL_TIMEOUT_S
+    ):
         # We cannot campaign yet, and our agent can still forward to the leader.
         s.timer_at = _quick_retry_deadline(s, now)
         return
@@ -273,7 +277,7 @@ def _become_candidate(s: State) -> None:
 
 def count_own_vote(s: State, now: float) -> None:
     """Count our vote for ourselves, once it is durable."""
-    if s.role is Role.CANDIDATE and not s.hard_dirty and s.vote_term == s.term and s.voted_for == s.address_bytes:
+    if s.role is Role.CANDIDATE and not s.hard_state_dirty and s.vote_term == s.term and s.voted_for == s.address_bytes:
         s.votes.add(s.me.id)
         _tally_votes(s, now)
 
@@ -368,7 +372,7 @@ def _decide_vote(
     if not _log_is_up_to_date(s, request.last_log_term, request.last_log_index):
         return _deny_vote(s, address, "the candidate's log is behind this server's log")
     s.vote_term, s.voted_for, s.voted_id = s.term, candidate, candidate_id
-    s.hard_dirty = True
+    s.hard_state_dirty = True
     identity.note_election(s, now)
     return True, False
 

@@ -78,7 +78,7 @@ def bootstrap(s: State, configuration: Configuration, now: float) -> None:
     except RaftError as error:
         raise ValueError(str(error)) from error
     s.term = 1
-    s.hard_dirty = True
+    s.hard_state_dirty = True
     s.mark_log_complete()
     s.log.append(LogEntry(index=1, term=1, type=EntryType.CONFIGURATION, data=msgpack.encode(configuration)))
     apply_configuration(s, 1, configuration)

@@ -48,7 +48,7 @@ BACKOFF_FAILURES_MAX = 12
 # -- leadership -------------------------------------------------------------------------------------------------
 def become_leader(s: State, now: float) -> None:
     """Become the leader: set up the peers, then append the no-op entry that lets this term commit."""
-    assert s.role is Role.CANDIDATE and not s.hard_dirty, s.role
+    assert s.role is Role.CANDIDATE and not s.hard_state_dirty, s.role
     s.role = Role.LEADER
     s.from_transfer = False
     s.quick_tries = 0

@@ -15,7 +15,7 @@ def set_term(s: State, term: int) -> None:
     """Adopt a higher term. Messages that carry it are held until it is durable."""
     assert term > s.term, (term, s.term)
     s.term = term
-    s.hard_dirty = True
+    s.hard_state_dirty = True
     s.pre_vote = None
 
 

@@ -237,7 +237,8 @@ class PendingSnapshot(MutableRecord):
 class State(MutableRecord):
     """One server's raft state. Times are monotonic seconds.
 
-    Between any two inputs, `log.snapshot_index <= handed <= commit_index <= log.last` and `handed <= log.stable`.
+    Between any two inputs, `log.snapshot_index <= applying_index <= commit_index <= log.last`, and
+    `applying_index <= log.stable`.
     """
 
     config: RaftConfig
@@ -259,12 +260,12 @@ class State(MutableRecord):
 
     It is not stored. After a restart it is None, and even the same candidate is refused for the rest of `vote_term`.
     """
-    hard_dirty: bool = False
+    hard_state_dirty: bool = False
     """Whether the term or vote has changed since it was last included in a Ready."""
-    hard_storing: bool = False
+    hard_state_storing: bool = False
     """Whether the current Ready is persisting the term and vote, which implies `storing`.
 
-    While this or `hard_dirty` is set, every new message goes to `after`.
+    While this or `hard_state_dirty` is set, every new message goes to `after`.
     """
     storing: bool = False
     """Whether a Ready with `must_sync` is waiting for `advance`. There is at most one at a time."""
@@ -547,7 +548,7 @@ class State(MutableRecord):
 
     def _emit(self, effect: Outgoing, wait: bool) -> None:
         # A message that reveals a term or vote must wait until they are on disk.
-        (self.after if wait or self.hard_dirty or self.hard_storing else self.before).append(effect)
+        (self.after if wait or self.hard_state_dirty or self.hard_state_storing else self.before).append(effect)
 
     def event(self, name: str, **fields: object) -> None:
         """Queue a log event for the operator."""

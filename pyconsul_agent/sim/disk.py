@@ -87,7 +87,7 @@ class SimDisk:
         self.syncs = 0
         self.sync_delay_s = 0.0
         """How long each sync blocks its thread. Set it to infinity to simulate a hung disk."""
-        self._random = rng
+        self._rng = rng
         self._inodes_by_path: dict[str, Inode] = {}
         self._dirs: dict[str, None] = {"/": None}
         self._durable_inodes: dict[str, Inode] = {}
@@ -123,15 +123,15 @@ class SimDisk:
     def crash(self) -> None:
         """Simulate a power failure, which loses a random part of the unsynced data."""
         self.crashes += 1
-        for _, change in self._journal[: self._random.randint(0, len(self._journal))]:
+        for _, change in self._journal[: self._rng.randint(0, len(self._journal))]:
             change(self._durable_inodes, self._durable_dirs)
         self._journal.clear()
         self._inodes_by_path = dict(self._durable_inodes)
         self._dirs = dict(self._durable_dirs)
         for _, inode in sorted(self._inodes_by_path.items(), key=lambda item: item[0]):
-            inode.crash(self._random)
+            inode.crash(self._rng)
         for callback in self.on_crash:
-            callback(self._random)
+            callback(self._rng)
 
     def wipe(self) -> None:
         """Erase everything, as if the disk had been replaced."""

@@ -92,13 +92,13 @@ class SimNet:
         self._host.datagrams[local] = socket
         return socket
 
-    async def group(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
+    async def join_multicast(self, receive: Callable[[bytes, Address], None], group: Address, host: str) -> Datagrams:
         check_process_alive()
         socket = SimDatagrams(self._network, self._host, group, receive)
         self._network.groups.setdefault(group, []).append(socket)
         return socket
 
-    async def questions(
+    async def serve_udp(
         self,
         try_fast_reply: Callable[[bytes], bytes | None],
         receive: Callable[[bytes, Address, Callable[[bytes], None]], None],

@@ -59,7 +59,7 @@ class SimNetwork:
         link: LinkOptions | None = None,
     ) -> None:
         self.loop = loop
-        self.random = rng
+        self.rng = rng
         self.link = link or LinkOptions()
         self._make_rng = draw or random.Random
         self.crash_reset_probability = 0.5
@@ -255,7 +255,7 @@ class SimNetwork:
     def latency(self, a: SimHost, b: SimHost, size: int = 0) -> float:
         """Return a random latency, in seconds, for the next packet or `size` bytes from `a` to `b`."""
         if a is b:
-            return LOOPBACK_LATENCY_S * (1 + self.random.random())
+            return LOOPBACK_LATENCY_S * (1 + self.rng.random())
         delay_s = self._travel_time_s(self.options(a, b))
         for line in (a.uplink, b.downlink):
             if line is not None:
@@ -263,9 +263,9 @@ class SimNetwork:
         return delay_s
 
     def _travel_time_s(self, link: LinkOptions) -> float:
-        if link.spike and self.random.random() < link.spike:
-            return self.random.uniform(link.latency_s, link.spike_s_max)
-        return min(link.latency_s * self.random.lognormvariate(0, link.latency_sigma), link.latency_s_max)
+        if link.spike and self.rng.random() < link.spike:
+            return self.rng.uniform(link.latency_s, link.spike_s_max)
+        return min(link.latency_s * self.rng.lognormvariate(0, link.latency_sigma), link.latency_s_max)
 
     def segment_bytes(self, a: SimHost, b: SimHost) -> int:
         """Return the size of the next TCP segment from `a` to `b`."""
@@ -274,7 +274,7 @@ class SimNetwork:
             return min(segment_bytes_max, SEGMENT_BYTES)
         if segment_bytes_max >= SEGMENT_BYTES_MAX:
             return segment_bytes_max
-        return self.random.randint(1, segment_bytes_max)
+        return self.rng.randint(1, segment_bytes_max)
 
     def call_later(self, delay: float, callback: Callable[..., object], *args: Any) -> None:
         """Schedule a network event that does not belong to any process."""
@@ -307,13 +307,13 @@ class SimNetwork:
         link = self.options(source, target)
         copies = 1
         if source is not target:
-            if len(data) > link.mtu_bytes or (link.loss and self.random.random() < link.loss):
+            if len(data) > link.mtu_bytes or (link.loss and self.rng.random() < link.loss):
                 return
-            copies += bool(link.duplicate and self.random.random() < link.duplicate)
+            copies += bool(link.duplicate and self.rng.random() < link.duplicate)
         for _ in range(copies):
             delay = self.latency(source, target)
-            if link.reorder and source is not target and self.random.random() < link.reorder:
-                delay += self.random.uniform(0, 10 * link.latency_s)
+            if link.reorder and source is not target and self.rng.random() < link.reorder:
+                delay += self.rng.uniform(0, 10 * link.latency_s)
             self.call_later(delay, self._deliver_datagram, source, target, data, (ip, socket.local[1]), destination)
 
     def _deliver_datagram(
@@ -414,7 +414,7 @@ class SimNetwork:
         """Close a dead process's sockets, as its operating system would. After a power loss, peers are not notified."""
         for socket in self.sockets_of(owner):
             if isinstance(socket, SimTransport):
-                sends_reset = None if power_loss else self.random.random() < self.crash_reset_probability
+                sends_reset = None if power_loss else self.rng.random() < self.crash_reset_probability
                 socket.kill(reset=sends_reset)
             else:
                 socket.kill()

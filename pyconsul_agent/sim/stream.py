@@ -93,7 +93,7 @@ class Pipe:
         if self._window_credit_owed and self._network.reaches(self.receiver.host, self.sender.host):
             self._network.call_later(self._network.latency(self.receiver.host, self.sender.host), self.acknowledge, 0)
         if self._stalled_count and self._is_reachable():
-            self._network.call_later(self._network.random.uniform(0, RETRANSMIT_S_MAX), self._resume)
+            self._network.call_later(self._network.rng.uniform(0, RETRANSMIT_S_MAX), self._resume)
 
     def _resume(self) -> None:
         if not self._is_reachable():

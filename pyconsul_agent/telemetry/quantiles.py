@@ -40,10 +40,10 @@ class _TimeSlice:
 class SampleWindow:
     """The recent samples of one series."""
 
-    __slots__ = ("_slices", "_ticks")
+    __slots__ = ("_slice_clock", "_slices")
 
     def __init__(self, slice_clock: SliceClock) -> None:
-        self._ticks = slice_clock
+        self._slice_clock = slice_clock
         self._slices: deque[_TimeSlice] = deque(maxlen=SLICE_COUNT)
 
     def add(self, value: float) -> None:
@@ -63,14 +63,14 @@ class SampleWindow:
         self._current_slice().zeros += count
 
     def _current_slice(self) -> _TimeSlice:
-        now = self._ticks.now
+        now = self._slice_clock.now
         if not self._slices or self._slices[-1].number != now:
             self._slices.append(_TimeSlice(now))
         return self._slices[-1]
 
     def quantiles(self, wanted: Sequence[float] = QUANTILES) -> list[float]:
         """Return the value at each quantile, or NaN if there are no recent samples."""
-        cutoff_tick = self._ticks.now - SLICE_COUNT
+        cutoff_tick = self._slice_clock.now - SLICE_COUNT
         weighted_values: list[tuple[float, int]] = []
         for time_slice in self._slices:
             if time_slice.number > cutoff_tick:

@@ -191,7 +191,7 @@ class Registry:
         """The gauges that the last `replace_gauges` set."""
         self._sampled_prefixes: list[tuple[str, list[str]]] | None = None
         """Their Prometheus lines without the values, from the first scrape since their keys last changed."""
-        self._ticks = SliceClock()
+        self._slice_clock = SliceClock()
         self._null_series = Series("c", ("", ()), None)
         """A series that discards the values of filtered or excess series."""
         self._filter_default = filter_default
@@ -329,7 +329,7 @@ class Registry:
     def _current_interval(self) -> Interval:
         now_s = self._wall_ns() // 1_000_000_000
         start = now_s // INTERVAL_S * INTERVAL_S
-        self._ticks.now = now_s // SLICE_S
+        self._slice_clock.now = now_s // SLICE_S
         if not self._intervals:
             self._intervals.append(Interval(start))
         elif self._intervals[-1].start != start:
@@ -361,7 +361,7 @@ class Registry:
             if len(rows) >= SERIES_MAX:
                 self.dropped += 1
                 return self._null_series
-            sample_window = SampleWindow(self._ticks) if kind == "ms" and self.retention_s > 0 else None
+            sample_window = SampleWindow(self._slice_clock) if kind == "ms" and self.retention_s > 0 else None
             series = rows[key] = Series(kind, key, self._emit, sample_window)
         return series
 

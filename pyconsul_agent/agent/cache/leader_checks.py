@@ -15,7 +15,7 @@ from typing import Any
 from pyconsul_agent.agent.cache.outages import FailedRead, Outages
 from pyconsul_agent.agent.cache.slots import REFRESH_WAIT_S, FetchSlot, SlotWriter, index_of
 from pyconsul_agent.agent.cache.table import BACKOFF_MAX_S, CacheEntry
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.aio.timeouts import sleep, timeout
@@ -37,7 +37,7 @@ class LeaderChecks:
     """Runs one task for each entry that has an older reply."""
 
     def __init__(
-        self, caller: Caller, writer: SlotWriter, outages: Outages, clock: Clock, random: random.Random, log: Log
+        self, caller: RPCCaller, writer: SlotWriter, outages: Outages, clock: Clock, random: random.Random, log: Log
     ) -> None:
         self._caller = caller
         self._writer = writer

@@ -14,7 +14,7 @@ NO_PEERING_POLL_S = 60.0
 
 
 class CacheCaller:
-    """The cache's `Caller`. Consul servers offer the peering methods only over gRPC."""
+    """The cache's `RPCCaller`. Consul servers offer the peering methods only over gRPC."""
 
     def __init__(self, node: Delegate) -> None:
         self._node = node

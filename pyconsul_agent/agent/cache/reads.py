@@ -19,7 +19,7 @@ from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenR
 from pyconsul_agent.agent.cache.refresh import Refresher
 from pyconsul_agent.agent.cache.slots import FetchSlot
 from pyconsul_agent.agent.cache.table import DEFAULT_LIMITS, Access, CacheEntry, CacheLimits, CacheTable, LastRendering
-from pyconsul_agent.agent.delegate import Caller, Subscriber
+from pyconsul_agent.agent.delegate import RPCCaller, Subscriber
 from pyconsul_agent.aio.defects import log_failure
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep, timeout, timeout_at
@@ -115,7 +115,7 @@ class Cache:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: RPCCaller,
         clock: Clock,
         rng: random.Random,
         log: Log,
@@ -266,7 +266,7 @@ class Cache:
                 caller = self._tokens.resolve_nowait(secret)
             except TokenNotFound:
                 return None
-            if caller is None or not _may_use_entry(caller, slot.rights):
+            if caller is None or not _may_use_entry(caller, slot.authorizer):
                 return None
         entry = self._table.find(key, self._clock.monotonic())
         return None if entry is None else entry.value
@@ -345,8 +345,8 @@ class Cache:
             caller = None
         slot = self._slots.get(key)
         if slot is not None:
-            if caller is not None and _may_use_entry(caller, slot.rights):
-                return slot.rights
+            if caller is not None and _may_use_entry(caller, slot.authorizer):
+                return slot.authorizer
             self._table.drop(slot.entry)
             self._remove_slots([slot.entry])
         return None if caller is None else caller.authorizer

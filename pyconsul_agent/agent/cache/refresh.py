@@ -19,7 +19,7 @@ from pyconsul_agent.agent.cache.schedule import RefreshSchedule
 from pyconsul_agent.agent.cache.slots import FetchSlot, SlotWriter, index_of
 from pyconsul_agent.agent.cache.subscriptions import Subscriptions
 from pyconsul_agent.agent.cache.table import Access, CacheEntry, CacheTable
-from pyconsul_agent.agent.delegate import Caller, Subscriber
+from pyconsul_agent.agent.delegate import RPCCaller, Subscriber
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
@@ -35,7 +35,7 @@ class Refresher:
 
     def __init__(
         self,
-        caller: Caller,
+        caller: RPCCaller,
         subscriber: Subscriber | None,
         table: CacheTable,
         clock: Clock,

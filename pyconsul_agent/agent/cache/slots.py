@@ -25,7 +25,7 @@ class FetchSlot:
 
     def __init__(self, entry: CacheEntry, authorizer: Authorizer | None, kind: str, method: Method[Any, Any]) -> None:
         self.entry = entry
-        self.rights = authorizer
+        self.authorizer = authorizer
         """The permissions that the token had when the entry was created. None if ACLs are disabled."""
         self.kind = kind
         self.method = method

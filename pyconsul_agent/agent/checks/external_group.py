@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.errors import DecodeError, RPCError
 from pyconsul_agent.structs import methods
 from pyconsul_agent.structs.kv import DirEntry
@@ -30,7 +30,9 @@ TTL_S_MIN = 10.0
 class CheckRunnerGroup:
     """This agent's membership in the group that shares the external checks."""
 
-    def __init__(self, caller: Caller, *, datacenter: str, node: str, token: Callable[[], str], ttl_s: float) -> None:
+    def __init__(
+        self, caller: RPCCaller, *, datacenter: str, node: str, token: Callable[[], str], ttl_s: float
+    ) -> None:
         """Set up the membership. `ttl_s` is the minimum session TTL that the servers allow."""
         self._caller = caller
         self._datacenter = datacenter

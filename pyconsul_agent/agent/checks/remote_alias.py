@@ -7,7 +7,7 @@ from typing import NoReturn
 
 from pyconsul_agent.agent.checks.runners import ALIAS_REFRESH_S, ReportCallback, Result, alias_result
 from pyconsul_agent.agent.checks.status import CRITICAL
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.errors import ConsulError
 from pyconsul_agent.primitives.backoff import backoff_s
@@ -22,7 +22,7 @@ FAILURES_BEFORE_BACKOFF = 3
 
 
 async def run_remote_alias(
-    check: CheckType, caller: Caller, report: ReportCallback, *, datacenter: str, token: Callable[[], str]
+    check: CheckType, caller: RPCCaller, report: ReportCallback, *, datacenter: str, token: Callable[[], str]
 ) -> NoReturn:
     """Report the aliased health after each change, until cancelled. A single failed query is ignored."""
     index = 0
@@ -47,7 +47,7 @@ def retry_delay_s(failures: int) -> float:
 
 
 async def _fetch_result(
-    check: CheckType, caller: Caller, index: int, datacenter: str, token: str
+    check: CheckType, caller: RPCCaller, index: int, datacenter: str, token: str
 ) -> tuple[Result, int]:
     request = NodeSpecificRequest(
         datacenter=datacenter,

@@ -24,7 +24,7 @@ from pyconsul_agent.agent.checks.status import (
     Thresholds,
     truncate_output,
 )
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.outgoing.client import Client
 from pyconsul_agent.aio.defects import EXPECTED_ERRORS, log_defect
 from pyconsul_agent.aio.log import Log
@@ -84,7 +84,7 @@ class CheckDependencies(Record):
     blocking: Blocking
     http: Client
     docker: DockerClient
-    caller: Caller
+    caller: RPCCaller
     programs: CheckPrograms = field(default_factory=CheckPrograms)
 
 

@@ -18,9 +18,9 @@ class Thresholds:
         self, success_before_passing: int = 0, failures_before_critical: int = 0, failures_before_warning: int = 0
     ) -> None:
         """Set the thresholds. Without `failures_before_warning`, failures are never reported as a warning."""
-        self._passing_threshold = success_before_passing
-        self._critical_threshold = failures_before_critical
-        self._warning_threshold = failures_before_warning
+        self._success_before_passing = success_before_passing
+        self._failures_before_critical = failures_before_critical
+        self._failures_before_warning = failures_before_warning
         self._successes = success_before_passing
         self._failures = failures_before_critical
 
@@ -33,12 +33,12 @@ class Thresholds:
         if status in (PASSING, WARNING):
             self._successes += 1
             self._failures = 0
-            return status if self._successes >= self._passing_threshold else None
+            return status if self._successes >= self._success_before_passing else None
         self._failures += 1
         self._successes = 0
-        if self._failures >= self._critical_threshold:
+        if self._failures >= self._failures_before_critical:
             return status
-        return WARNING if self._failures >= self._warning_threshold > 0 else None
+        return WARNING if self._failures >= self._failures_before_warning > 0 else None
 
 
 def is_first_failure_output(status: str, previous_output: str, output: str) -> bool:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from functools import partial
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.services.local import LocalState
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
@@ -46,7 +46,7 @@ class _Registration:
 class CentralConfig:
     """Keeps one blocking query open for each proxy while `run` is active."""
 
-    def __init__(self, state: LocalState, caller: Caller, log: Log) -> None:
+    def __init__(self, state: LocalState, caller: RPCCaller, log: Log) -> None:
         self._state = state
         self._caller = caller
         self._log = log

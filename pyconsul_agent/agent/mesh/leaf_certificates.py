@@ -13,7 +13,7 @@ import asyncio
 import random
 
 from pyconsul_agent.agent.cache.reads import CA_ROOTS, Cache, CacheResult
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.notifier import Notifier
 from pyconsul_agent.aio.pacing import Pacer
@@ -74,7 +74,7 @@ class _Entry(MutableRecord):
 class LeafCertificates:
     """Obtains and renews leaf certificates. It has no task of its own: callers do the work."""
 
-    def __init__(self, caller: Caller, cache: Cache, clock: Clock, random: random.Random, log: Log) -> None:
+    def __init__(self, caller: RPCCaller, cache: Cache, clock: Clock, random: random.Random, log: Log) -> None:
         self._caller = caller
         self._cache = cache
         self._clock = clock

@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from itertools import batched, groupby
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.services.local import CheckEntry, LocalState, ServiceEntry, SyncRequest
 from pyconsul_agent.aio.defects import log_defect
 from pyconsul_agent.aio.log import Log
@@ -86,7 +86,7 @@ class AntiEntropy:
     def __init__(
         self,
         state: LocalState,
-        caller: Caller,
+        caller: RPCCaller,
         log: Log,
         random: random.Random,
         *,

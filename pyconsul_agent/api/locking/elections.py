@@ -15,7 +15,7 @@ from pyconsul_agent.api.caller import Caller, run_blocking
 from pyconsul_agent.api.calls import encode_value
 from pyconsul_agent.api.durations import Duration, to_seconds
 from pyconsul_agent.api.errors import LockConflict, RequestFailed
-from pyconsul_agent.api.jobs import Job, call_back, check_callback
+from pyconsul_agent.api.jobs import BackgroundJob, call_back, check_callback
 from pyconsul_agent.api.locking.election_holds import ElectionHold
 from pyconsul_agent.api.locking.holds import SIGTERM_GRACE_S, LockSettings
 from pyconsul_agent.api.log import LOG
@@ -53,7 +53,7 @@ class _ElectionBase:
         self._on_elected = check_callback("on_elected", on_elected, caller)
         self._on_lost = check_callback("on_lost", on_lost, caller)
         self._hold = self._new_hold(caller, None)
-        self._job: Job | None = None
+        self._job: BackgroundJob | None = None
         self._pid = 0
         self._transition_lock = threading.Lock()
         """Prevents a term from starting while the election is stopping."""
@@ -85,7 +85,7 @@ class _ElectionBase:
         if self._pid:
             raise RuntimeError(f"the election {self.key} has already been used: call `consul.election` again")
         self._pid = os.getpid()
-        self._job = Job(f"election {self.key}", self._caller, self._campaign)
+        self._job = BackgroundJob(f"election {self.key}", self._caller, self._campaign)
 
     async def _campaign(self, caller: Caller) -> None:
         last_refusal = None
@@ -122,7 +122,7 @@ class _ElectionBase:
                 LOG.error("the leadership of %s was lost, but on_elected is still running: %s", self.key, hold.lost)
 
         is_starting = True
-        renewal_job = Job(f"election {self.key}: renewal", self._caller, keep)
+        renewal_job = BackgroundJob(f"election {self.key}: renewal", self._caller, keep)
         try:
             LOG.info("elected leader for %s", self.key)
             self._term_hold = hold

@@ -11,7 +11,7 @@ from typing import Protocol
 from pyconsul_agent.api.caller import Caller
 from pyconsul_agent.api.endpoints.kv_calls import Entry
 from pyconsul_agent.api.errors import RequestFailed
-from pyconsul_agent.api.jobs import Job
+from pyconsul_agent.api.jobs import BackgroundJob
 from pyconsul_agent.api.log import LOG
 from pyconsul_agent.errors import ConsulError
 
@@ -67,13 +67,15 @@ class ReleaseRetrier:
 
     def __init__(self, caller: Caller) -> None:
         self._caller = caller
-        self._jobs: list[Job] = []
+        self._jobs: list[BackgroundJob] = []
 
     def start(self, hold: UnreleasedLock) -> None:
         """Start retrying the release of a lock."""
         self._jobs = [job for job in self._jobs if not job.is_done]
         if len(self._jobs) < RETRIES_MAX:
-            self._jobs.append(Job(f"release of {hold.key}", self._caller, lambda caller: _retry_release(hold, caller)))
+            self._jobs.append(
+                BackgroundJob(f"release of {hold.key}", self._caller, lambda caller: _retry_release(hold, caller))
+            )
 
     async def close(self) -> None:
         """Stop all retries."""

@@ -83,8 +83,8 @@ class _TrackedNet:
         self.listen = net.listen
         self.listen_unix = net.listen_unix
         self.datagrams = net.datagrams
-        self.questions = net.questions
-        self.group = net.group
+        self.serve_udp = net.serve_udp
+        self.join_multicast = net.join_multicast
 
     async def connect(self, *args: Any, **options: Any) -> Any:
         transport, protocol = await _hold_clock_during(self._loop, self._net.connect(*args, **options))

@@ -243,8 +243,8 @@ class PartyNet:
         self._random = random
         self.listen_unix = net.listen_unix
         self.connect_unix = net.connect_unix
-        self.questions = net.questions
-        self.group = net.group
+        self.serve_udp = net.serve_udp
+        self.join_multicast = net.join_multicast
 
     def _link(self, address: Address) -> Link | None:
         peer_name = self._network.listener_names.get(address, self._name)
@@ -307,8 +307,8 @@ class SingleLinkNet:
         self.listen_unix = net.listen_unix
         self.connect_unix = net.connect_unix
         self.datagrams = net.datagrams
-        self.questions = net.questions
-        self.group = net.group
+        self.serve_udp = net.serve_udp
+        self.join_multicast = net.join_multicast
 
     async def listen(self, factory: ProtocolFactory, host: str, port: int, **options: Any) -> Listener:
         """Accept TCP connections, applying the link's faults to each."""

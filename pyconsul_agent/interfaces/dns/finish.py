@@ -67,7 +67,7 @@ class Outcome:
 class Instances:
     """The healthy instances from which a service reply is built, in catalog order. All have numeric addresses."""
 
-    __slots__ = ("asked", "enough", "rows")
+    __slots__ = ("context", "needed_count", "rows")
 
     def __init__(self, rows: Sequence[CheckServiceNode], context: RecordContext, needed_count: int = 0) -> None:
         """Store the instances.
@@ -75,14 +75,14 @@ class Instances:
         If `needed_count` is nonzero, every instance yields a distinct answer, and `needed_count` instances fill the
         reply.
         """
-        self.enough = needed_count
+        self.needed_count = needed_count
         self.rows = rows
-        self.asked = context
+        self.context = context
 
     def reply(self, query: Query, row_indexes: Sequence[int]) -> bytes:
         """Build the UDP reply from the instances at the indexes `row_indexes`. Raises CannotPack."""
         rows = [self.rows[index] for index in row_indexes]
-        return pack_udp_outcome(query, NOERROR, service_answer(rows, self.asked, {}), (), self.asked.config)
+        return pack_udp_outcome(query, NOERROR, service_answer(rows, self.context, {}), (), self.context.config)
 
 
 def pack_outcome(query: Query, outcome: Outcome, config: DNSConfig, *, tcp: bool, may_trim: bool) -> bytes:

@@ -6,7 +6,7 @@ the commit 50 to 100 ms later. So for a moment after such a change, lookups ask 
 
 from __future__ import annotations
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
@@ -22,7 +22,7 @@ LEADER_TIMEOUT_S = 1.0
 class OwnChanges:
     """Remembers this agent's last change, for as long as followers may lack it."""
 
-    def __init__(self, caller: Caller, clock: Clock, log: Log) -> None:
+    def __init__(self, caller: RPCCaller, clock: Clock, log: Log) -> None:
         self._caller = caller
         self._now = clock.monotonic
         self._log = log

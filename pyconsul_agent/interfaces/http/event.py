@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pyconsul_agent.acl.access import ANY_VALID_TOKEN, DENIED_MESSAGE
 from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.events import Event, Events, filter_problem
 from pyconsul_agent.errors import Forbidden, RPCError
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers, name_in_path
@@ -28,7 +28,7 @@ class EventEndpoints(ServerHandlers):
 
     def __init__(
         self,
-        caller: Caller,
+        caller: RPCCaller,
         events: Events,
         new_uuid: Callable[[], str],
         defaults: Defaults,

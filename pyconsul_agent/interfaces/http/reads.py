@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, NoReturn
 
 from pyconsul_agent.agent.cache import reads as cache
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.errors import ConsulError, ReadsOverloaded
 from pyconsul_agent.interfaces.http.params import Defaults, meta_headers
 from pyconsul_agent.interfaces.http.server.message import HTTPError
@@ -23,7 +23,7 @@ from pyconsul_agent.structs.requests import QueryMeta, QueryOptions
 
 
 async def read[RequestT: QueryOptions, ReplyT: QueryMeta](
-    caller: Caller, method: Method[RequestT, ReplyT], rpc_request: RequestT, *, error_headers: bool = True
+    caller: RPCCaller, method: Method[RequestT, ReplyT], rpc_request: RequestT, *, error_headers: bool = True
 ) -> ReplyT:
     """Perform a read RPC. An error becomes an HTTPError with zeroed meta headers, unless `error_headers` is False.
 
@@ -42,7 +42,7 @@ async def read[RequestT: QueryOptions, ReplyT: QueryMeta](
 
 
 async def read_cached[RequestT: QueryOptions, ReplyT: QueryMeta](
-    caller: Caller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], rpc_request: RequestT
+    caller: RPCCaller, agent_cache: cache.Cache, kind: cache.CacheType[RequestT, ReplyT], rpc_request: RequestT
 ) -> tuple[ReplyT, dict[str, str], Callable[[], bool] | None]:
     """Read as `read` does, or from the agent's cache if the request asks for that.
 

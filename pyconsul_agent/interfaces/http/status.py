@@ -9,7 +9,7 @@ from pyconsul_agent.acl.access import ANYONE
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import UNRESTRICTED
 from pyconsul_agent.acl.rules import READ
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.params import Defaults, datacenter_read_request, request_token
 from pyconsul_agent.interfaces.http.server.message import Request, Response, json_response
@@ -32,7 +32,7 @@ CurrentFindings = Callable[[Reader], Awaitable[tuple[Finding, ...]]]
 HIDDEN_DIVERGENCE = "the reasons are hidden from a token that may not read all nodes and services"
 
 
-class DiagnosingCaller(Caller, Protocol):
+class DiagnosingCaller(RPCCaller, Protocol):
     """An RPC caller that can also diagnose the agent's cluster state."""
 
     def diagnosis(self) -> Diagnosis: ...

@@ -218,7 +218,7 @@ class ServerSearch:
             if self._query_socket is None:
                 self._query_socket = await self._env.net.datagrams(self._on_response, host, 0)
             if self._options.is_server:
-                self._listen_socket = await self._env.net.group(self._on_query, MULTICAST_GROUP, host)
+                self._listen_socket = await self._env.net.join_multicast(self._on_query, MULTICAST_GROUP, host)
         except NetError as error:
             self._log.warn("Cannot ask the local network for known servers", error=str(error))
 

@@ -52,7 +52,7 @@ class VisibleRows[RowT]:
     @property
     def rows(self) -> dict[bytes, RowT]:
         """The visible rows by primary key. Rows omitted here do not mark the reply as filtered."""
-        authorizer = self._view.rights
+        authorizer = self._view.authorizer
         rows = self._table.rows
         return {} if self._hides_all else {key: row for key, row in rows.items() if self._can_see(authorizer, row)}
 
@@ -87,7 +87,7 @@ class VisibleRows[RowT]:
         return self._hides_all
 
     def _visible_rows(self, rows: Sequence[RowT]) -> list[RowT]:
-        authorizer = self._view.rights
+        authorizer = self._view.authorizer
         can_see = self._can_see
         visible_rows = [row for row in rows if can_see(authorizer, row)]
         self._view.has_hidden |= len(visible_rows) < len(rows)
@@ -100,7 +100,7 @@ def _can_read_whole_tree(authorizer: Authorizer, prefix: bytes) -> bool:
 
 class _VisibleKeys(VisibleRows[Any]):
     def scan_in_steps(self, prefix: bytes = b"") -> Steps[list[Any]]:
-        if _can_read_whole_tree(self._view.rights, prefix):
+        if _can_read_whole_tree(self._view.authorizer, prefix):
             return self._table.scan_in_steps(prefix)
         return super().scan_in_steps(prefix)
 
@@ -109,7 +109,7 @@ class _VisibleKeys(VisibleRows[Any]):
         return self._table.shared_prefix(prefix)
 
     def _hides_all_under(self, prefix: bytes) -> bool:
-        return self._view.rights.keys.highest_level_under(prefix) < READ
+        return self._view.authorizer.keys.highest_level_under(prefix) < READ
 
 
 class _VisibleInstances(VisibleRows[ServiceRow]):
@@ -162,7 +162,7 @@ class View:
     """
 
     def __init__(self, unfiltered: Tables, authorizer: Authorizer) -> None:
-        self.rights = authorizer
+        self.authorizer = authorizer
         self.has_hidden = False
         """Whether any row was omitted because the caller may not read it."""
         self.hidden_services: set[str] = set()
@@ -186,21 +186,24 @@ class View:
 
     @cached_property
     def nodes(self) -> Any:
-        return self._table(self._unfiltered.nodes, visible.can_see_node, (self.rights.nodes,))
+        return self._table(self._unfiltered.nodes, visible.can_see_node, (self.authorizer.nodes,))
 
     @cached_property
     def coordinates(self) -> Any:
-        return self._table(self._unfiltered.coordinates, visible.can_see_node, (self.rights.nodes,))
+        return self._table(self._unfiltered.coordinates, visible.can_see_node, (self.authorizer.nodes,))
 
     @cached_property
     def services(self) -> Any:
         return self._table(
-            self._unfiltered.services, _can_see_instance, (self.rights.nodes, self.rights.services), _VisibleInstances
+            self._unfiltered.services,
+            _can_see_instance,
+            (self.authorizer.nodes, self.authorizer.services),
+            _VisibleInstances,
         )
 
     @cached_property
     def checks(self) -> Any:
-        authorizer = self.rights
+        authorizer = self.authorizer
         table = self._unfiltered.checks
         if authorizer.node_read_all() and authorizer.service_read_all():
             return table
@@ -208,34 +211,34 @@ class View:
 
     @cached_property
     def gateway_services(self) -> Any:
-        return self._table(self._unfiltered.gateway_services, _can_see_mapping, (self.rights.services,))
+        return self._table(self._unfiltered.gateway_services, _can_see_mapping, (self.authorizer.services,))
 
     @cached_property
     def federation_states(self) -> Any:
         """The federation states, for listing mesh gateways. Hidden gateways are removed later by the reply filter."""
         return self._table(
-            self._unfiltered.federation_states, _can_see_gateways, (self.rights.nodes, self.rights.services)
+            self._unfiltered.federation_states, _can_see_gateways, (self.authorizer.nodes, self.authorizer.services)
         )
 
     @cached_property
     def sessions(self) -> Any:
-        return self._table(self._unfiltered.sessions, visible.can_see_session, (self.rights.sessions,))
+        return self._table(self._unfiltered.sessions, visible.can_see_session, (self.authorizer.sessions,))
 
     @cached_property
     def kvs(self) -> Any:
-        return self._table(self._unfiltered.kvs, visible.can_see_key, (self.rights.keys,), _VisibleKeys)
+        return self._table(self._unfiltered.kvs, visible.can_see_key, (self.authorizer.keys,), _VisibleKeys)
 
     @cached_property
     def tombstones(self) -> Any:
         """The tombstones, which only affect indexes. Skipping those of unreadable keys does not count as filtering."""
-        scratch_view = View(self._unfiltered, self.rights)
+        scratch_view = View(self._unfiltered, self.authorizer)
         return scratch_view._table(
-            self._unfiltered.tombstones, lambda authorizer, row: True, (self.rights.keys,), _VisibleKeys
+            self._unfiltered.tombstones, lambda authorizer, row: True, (self.authorizer.keys,), _VisibleKeys
         )
 
     @cached_property
     def prepared_queries(self) -> Any:
-        authorizer = self.rights
+        authorizer = self.authorizer
         table = self._unfiltered.prepared_queries
         if authorizer.acl_write():
             return table
@@ -254,7 +257,7 @@ class NameView(View):
         def sees(authorizer: Authorizer, row: ServiceRow) -> bool:
             return authorizer.service_read(row.service.service)
 
-        return self._table(self._unfiltered.services, sees, (self.rights.services,), _VisibleInstances)
+        return self._table(self._unfiltered.services, sees, (self.authorizer.services,), _VisibleInstances)
 
 
 class EntryView(View):
@@ -263,7 +266,8 @@ class EntryView(View):
     @cached_property
     def config_entries(self) -> Any:
         hides_all = (
-            max(self.rights.services.highest, self.rights.intentions.highest) < READ and not self.rights.mesh_read()
+            max(self.authorizer.services.highest, self.authorizer.intentions.highest) < READ
+            and not self.authorizer.mesh_read()
         )
         return _VisibleEntries(self, self._unfiltered.config_entries, visible.can_see_config_entry, hides_all)
 

@@ -99,7 +99,7 @@ class Reader:
 
 
 class Feed:
-    """The instances of one service under one topic, shared by all readers that have the same `rights`."""
+    """The instances of one service under one topic, shared by all readers that have the same `authorizer`."""
 
     def __init__(
         self,
@@ -110,7 +110,7 @@ class Feed:
         bytes_per_feed: Callable[[], int],
         peer: str = "",
     ) -> None:
-        self.rights = authorizer
+        self.authorizer = authorizer
         self._peer = peer
         self._store = store
         self._name = name
@@ -175,7 +175,7 @@ class Feed:
         differ for the same token while a new `default_policy` is rolled out. So only an event that this feed has
         published counts, and only if no ACL rule applies to its readers.
         """
-        if self.rights is not MANAGE_ALL:
+        if self.authorizer is not MANAGE_ALL:
             return None
         for offset in range(len(self._events) - 1, -1, -1):
             if self._events[offset].index == index:
@@ -253,8 +253,8 @@ class Feed:
 
     def _visible_store(self) -> Store:
         if self._peer:
-            return peer_catalog(self._store, self._peer, is_hidden=not self.rights.imports_read())
-        return filtered_store(self._store, self.rights)
+            return peer_catalog(self._store, self._peer, is_hidden=not self.authorizer.imports_read())
+        return filtered_store(self._store, self.authorizer)
 
     def _has_gateways(self) -> bool:
         mappings = self._store.tables.gateway_services.lookup("service", fold(self._name)) if self._is_connect else ()
@@ -264,7 +264,7 @@ class Feed:
         self, nodes: list[bytes], instances: list[CheckServiceNode], index: int
     ) -> Iterator[bytes]:
         """Replace the view's instances on `nodes` with `instances`, and return the differences, encoded lazily."""
-        if self.rights is not MANAGE_ALL and not self._peer:
+        if self.authorizer is not MANAGE_ALL and not self._peer:
             instances = [instance for instance in instances if self._is_visible(instance)]
         old_rows = {key: row for node in nodes for key, row in self._rows.pop(node, {}).items()}
         new_rows = []
@@ -295,8 +295,8 @@ class Feed:
 
     def _is_visible(self, instance: CheckServiceNode) -> bool:
         """Return whether readers may see an instance. Seeing a service's proxies also requires read access to it."""
-        return can_see_instance(self.rights, instance) and (
-            not self._is_connect or self.rights.service_read(self._name)
+        return can_see_instance(self.authorizer, instance) and (
+            not self._is_connect or self.authorizer.service_read(self._name)
         )
 
     def _publish(self, data: bytes) -> None:

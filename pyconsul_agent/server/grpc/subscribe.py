@@ -113,7 +113,7 @@ class Subscriptions:
             await _send_all(reader.take(), send)
             # compat: any change to the caller's permissions ends the stream, so that it has to subscribe again.
             await self._tokens.run_while_authorized(
-                request.token, lambda caller: caller.authorizer is feed.rights, reader.changed.wait()
+                request.token, lambda caller: caller.authorizer is feed.authorizer, reader.changed.wait()
             )
 
     async def _resolve_authorizer(self, secret: str) -> Authorizer:

@@ -55,7 +55,7 @@ class JournalLifecycle:
         agreed_time: AgreedTime,
     ) -> None:
         self.journal: Journal | None = None
-        self.ask = fetch_head
+        self.fetch_head = fetch_head
         self._env = env
         self._raft = raft
         self._log = log
@@ -175,7 +175,7 @@ class JournalLifecycle:
         while self._attempts_left and not journal.terms.history_at(journal.head):
             await sleep(backoff_s(FETCH_ATTEMPTS_MAX - self._attempts_left, FETCH_PAUSE_S, FETCH_PAUSE_S_MAX))
             try:
-                head = await self.ask(self._raft.leader_id, JournalHeadRequest())
+                head = await self.fetch_head(self._raft.leader_id, JournalHeadRequest())
             except ConsulError as error:
                 self._log.debug("the leader did not report the journal's history ID", error=str(error))
             else:

@@ -35,7 +35,7 @@ class PeerJournals:
 
     def __init__(self, pool: RPCPool, other_servers: Callable[[], Sequence[ServerInfo]]) -> None:
         self._pool = pool
-        self.others = other_servers
+        self.other_servers = other_servers
 
     async def read(self, server: ServerInfo, request: ChangesRequest, through_index: int) -> IndexedChanges:
         """Return a page of another journal, up to index `through_index`, with the caller's token. Raises ConsulError.
@@ -80,7 +80,7 @@ class PeerJournals:
             if not page.gone:
                 pages.append(page)
 
-        await asyncio.gather(*map(ask, self.others()))
+        await asyncio.gather(*map(ask, self.other_servers()))
         return Responses(pages, unresponsive_servers)
 
 

@@ -67,6 +67,7 @@ class Selection:
 
     __slots__ = (
         "_actor",
+        "_authorizer",
         "_block_filter",
         "_kept_values",
         "_key_bounds",
@@ -74,7 +75,6 @@ class Selection:
         "_node",
         "_request",
         "_required_key_level",
-        "_rights",
         "_service",
         "forms",
         "oldest_ns",
@@ -82,12 +82,12 @@ class Selection:
     )
 
     def __init__(
-        self, request: ChangesRequest, authorizer: Authorizer, kept_values: KeptValues, cutoff_ns: int, *, lists: bool
+        self, request: ChangesRequest, authorizer: Authorizer, kept_values: KeptValues, oldest_ns: int, *, lists: bool
     ) -> None:
         self._request = request
-        self._rights = authorizer
+        self._authorizer = authorizer
         self._kept_values = kept_values
-        self.oldest_ns = cutoff_ns
+        self.oldest_ns = oldest_ns
         self._required_key_level = LIST if lists and not request.key else READ
         self._node = fold(request.node)
         self._service = fold(request.service)
@@ -165,7 +165,7 @@ class Selection:
 
     def _build_block_filter(self) -> BlockFilter:
         request = self._request
-        authorizer = self._rights
+        authorizer = self._authorizer
         keys: list[Condition] = []
         if request.key:
             keys.append([exact_range(lookup.KEY + request.key)])
@@ -258,7 +258,7 @@ class Selection:
     def _common_fields(self, row: Row, kind: str, action: str) -> dict[str, Any]:
         """Return the fields that all changes have. A token's accessor ID is hidden without `acl:read`."""
         actor = row[ACTOR]
-        is_shown = not actor or ":" in actor or self._rights.acl_read()
+        is_shown = not actor or ":" in actor or self._authorizer.acl_read()
         return {
             "index": row[INDEX],
             "time_ns": row[TIME_NS],
@@ -273,20 +273,20 @@ class Selection:
         return key.startswith(request.prefix) and request.key in (b"", key) and self._may_read(key)
 
     def _may_read(self, key: bytes) -> bool:
-        return self._rights.keys.level(key) >= self._required_key_level
+        return self._authorizer.keys.level(key) >= self._required_key_level
 
     def _selects_catalog(self, row: CatalogRow) -> bool:
         """Return whether the request selects this catalog row and the caller may read it."""
-        rights = self._rights
+        authorizer = self._authorizer
         node = row.node
         if self._node and row.node_folded != self._node:
             return False
         if self._service and row.service_folded != self._service:
             node_services = row.node_services if self._request.node_checks else ()
-            if not any(fold(name) == self._service and rights.service_read(name) for name in node_services):
+            if not any(fold(name) == self._service and authorizer.service_read(name) for name in node_services):
                 return False
         has_service = bool(row.service_name) or row.form == SERVICE
-        return rights.node_read(node) and (not has_service or rights.service_read(row.service_name))
+        return authorizer.node_read(node) and (not has_service or authorizer.service_read(row.service_name))
 
     def _selects_forget(self, row: NamedRow) -> bool:
         request = self._request
@@ -301,7 +301,7 @@ class Selection:
             return False
         if self._request.type not in ("", row.type) or self._name not in (b"", fold(row.name), fold(row.id)):
             return False
-        return row.form != CONFIG or can_read_config_entry(self._rights, row.type, row.name)
+        return row.form != CONFIG or can_read_config_entry(self._authorizer, row.type, row.name)
 
     def _selects_restores(self) -> bool:
         request = self._request

@@ -76,7 +76,7 @@ class Federation:
     def duties(self) -> tuple[tuple[str, Callable[[], Coroutine[Any, Any, None]]], ...]:
         """Return the duties that this datacenter's leader runs, each with its name."""
         publish_duty = ("federation state", self.publish_state)
-        if self._datacenters.own == self._datacenters.primary:
+        if self._datacenters.local == self._datacenters.primary:
             return (publish_duty, ("federation state pruning", self.prune))
         return (publish_duty, ("federation state replication", self.copy))
 
@@ -99,7 +99,7 @@ class Federation:
         latest_read: list[tuple[FederationState | None, tuple[CheckServiceNode, ...] | None]] = []
 
         def query(watch: WatchSet) -> QueryMeta:
-            state_index, state = system.federation_state(self._store, watch, self._datacenters.own)
+            state_index, state = system.federation_state(self._store, watch, self._datacenters.local)
             name = kind_index_name(MESH_GATEWAY)
             # Watch the kind's index, which reflects every change. Watching the tables would wake us for any
             # registration.
@@ -117,9 +117,9 @@ class Federation:
 
     async def _write(self, gateways: tuple[CheckServiceNode, ...] | None) -> None:
         state = FederationState(
-            datacenter=self._datacenters.own, mesh_gateways=gateways, updated_at=to_go_time(self._clock.wall_ns())
+            datacenter=self._datacenters.local, mesh_gateways=gateways, updated_at=to_go_time(self._clock.wall_ns())
         )
-        if self._datacenters.own == self._datacenters.primary:
+        if self._datacenters.local == self._datacenters.primary:
             await self._apply(UPSERT, state)
         else:
             request = FederationStateRequest(
@@ -135,7 +135,7 @@ class Federation:
         return all(
             (servers := list(self._datacenters.servers_in(name)))
             and all(server.features.get(FEATURE_TAG) == 1 for server in servers)
-            for name in {self._datacenters.own, self._datacenters.primary}
+            for name in {self._datacenters.local, self._datacenters.primary}
         )
 
     # --- those of others ------------------------------------------------------------------------------------------
@@ -178,12 +178,12 @@ class Federation:
 
     async def _prune_once(self) -> None:
         for row in system.federation_states(self._store, WatchSet())[1]:
-            if row.datacenter != self._datacenters.own and not self._datacenters.is_known(row.datacenter):
+            if row.datacenter != self._datacenters.local and not self._datacenters.is_known(row.datacenter):
                 self._log.info("pruning stale federation state", datacenter=row.datacenter)
                 await self._apply(DELETE, row)
 
     async def _apply(self, op: str, row: FederationState) -> None:
-        request = FederationStateRequest(datacenter=self._datacenters.own, op=op, state=row)
+        request = FederationStateRequest(datacenter=self._datacenters.local, op=op, state=row)
         await propose(self._proposer, CommandType.FEDERATION_STATE, request)
 
     async def _repeat_with_backoff(self, run_once: Callable[[], Awaitable[None]], error_message: str) -> None:

@@ -16,7 +16,7 @@ class Datacenters:
     def __init__(
         self, local: str, primary_datacenter: str, directory: ServerDirectory, lan: GossipPool, wan: GossipPool | None
     ) -> None:
-        self.own = local
+        self.local = local
         self.primary = primary_datacenter or local
         self._directory = directory
         self._lan = lan
@@ -39,7 +39,7 @@ class Datacenters:
 
     def servers_in(self, datacenter: str) -> list[ServerInfo]:
         """Return a datacenter's servers that have not left. Failed servers are included, because they may recover."""
-        if datacenter != self.own:
+        if datacenter != self.local:
             return self._directory.servers_in(datacenter)
         servers = servers_by_id(self._lan.members(), datacenter).values()
         return [info for info in servers if info.status is not MemberStatus.LEFT]

@@ -71,7 +71,7 @@ class Malformed(ValueError):
 
     def __init__(self, text: str, offset: int | None = None) -> None:
         super().__init__(text)
-        self.at = offset
+        self.offset = offset
 
 
 class Truncated(Malformed):

@@ -236,7 +236,7 @@ def test_udp_reply_uses_query_destination_as_source(uvloop, bound, on_the_spot):
             sources.append(from_)
             loop.call_soon(reply, b"later " + data)
 
-        server = await env.net.questions(quick, receive, bound, 0)
+        server = await env.net.serve_udp(quick, receive, bound, 0)
         destination = LOCAL if bound == LOCAL else "127.0.0.77"
         reply_future = loop.create_future()
         client = await env.net.datagrams(
@@ -265,7 +265,7 @@ def test_udp_replies_are_ordered_and_send_failures_counted(uvloop):
             if len(answers) == 150:
                 full.set_result(None)
 
-        server = await env.net.questions(lambda data: data or bytes(70_000), print, LOCAL, 0)
+        server = await env.net.serve_udp(lambda data: data or bytes(70_000), print, LOCAL, 0)
         client = await env.net.datagrams(receive, LOCAL, 0)
         client.send(b"", server.local)
         for number in range(150):
@@ -590,7 +590,7 @@ def test_multicast_reaches_all_members_until_closed():
     async def test(env):
         datagrams = asyncio.Queue()
         ears = [
-            await env.net.group(
+            await env.net.join_multicast(
                 lambda data, from_, n=n: datagrams.put_nowait((n, data, from_)), group, worker_ip(f"127.0.26.{n}")
             )
             for n in (1, 2)
@@ -608,6 +608,6 @@ def test_multicast_requires_local_ipv4_address():
     async def test(env):
         for host in ("::1", "203.0.113.9"):
             with pytest.raises(NetError):
-                await env.net.group(lambda data, from_: None, ("239.255.83.3", 28303), host)
+                await env.net.join_multicast(lambda data, from_: None, ("239.255.83.3", 28303), host)
 
     with_env(test)

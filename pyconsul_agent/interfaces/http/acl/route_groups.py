@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from pyconsul_agent.acl.resolved import TokenResolver
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.token_file import TokenFile
 from pyconsul_agent.interfaces.http.acl.agent_tokens import AgentTokens
 from pyconsul_agent.interfaces.http.acl.collections import COLLECTIONS, CollectionHandlers
@@ -19,7 +19,7 @@ from pyconsul_agent.interfaces.http.server.routes import RouteGroup
 
 
 def acl_route_groups(
-    caller: Caller, defaults: Defaults, token_file: TokenFile, tokens: TokenResolver
+    caller: RPCCaller, defaults: Defaults, token_file: TokenFile, tokens: TokenResolver
 ) -> Sequence[RouteGroup]:
     """Return all ACL route families."""
     return (

@@ -10,7 +10,7 @@ from pyconsul_agent.acl.authorizer import Authorizer
 from pyconsul_agent.acl.large_requests import may_send_json
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.acl.resolved import PermissionRevoked, ResolvedToken, TokenResolver
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.aio.senders import end_short_wait
 from pyconsul_agent.errors import PermissionDenied, RPCError, TokenNotFound, UnknownToken
 from pyconsul_agent.interfaces.http.server.message import Query, Request, Response, request_secret
@@ -28,7 +28,7 @@ class ACLGate:
         tokens: TokenResolver,
         agent_tokens: OwnTokens,
         on_denied: Callable[[str, str], None],
-        caller: Caller,
+        caller: RPCCaller,
         datacenter: str,
     ) -> None:
         """Create a gate. `on_denied` receives the route of each denied request and the token's accessor ID, or ""."""

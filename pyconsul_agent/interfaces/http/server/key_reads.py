@@ -1,7 +1,7 @@
 """The shortcut for `GET /v1/kv/KEY` (`agent.read_shortcuts`), which responds without running the handler.
 
-Programs read more keys than could be cached, but they use few *forms*. A form is everything after the key: parameters
-and headers. For each form, the real handler runs once on a sample. That yields templates for the RPC and the response
+Programs read more keys than could be cached, but they use few *shapes*. A shape is everything after the key: parameters
+and headers. For each shape, the real handler runs once on a sample. That yields templates for the RPC and the response
 heads, and confirms that `_json` produces the same body as the handler. The shortcut only accepts keys that need no
 escaping in a path or in JSON.
 """
@@ -162,7 +162,7 @@ class KeyReads:
         head.keep_alive = not shape.closes
         self._forwarded_reads.respond(head, started_at, on_done, outcome)
 
-    # --- requests and their forms ---------------------------------------------------------------------------------
+    # --- requests and their shapes --------------------------------------------------------------------------------
 
     def _cache_shape(self, data: bytes, head_after_key: bytes) -> _RequestShape | Outcome:
         parsed_request = self._cache.parse(data)

@@ -1,7 +1,7 @@
 """The shortcut for `PUT /v1/kv/KEY` (`agent.write_shortcuts`), which turns the request's bytes directly into an RPC.
 
-As in `key_reads`, requests come in few *forms*. A form is everything between the key and the value: parameters and
-headers, apart from the length. For each form that `RequestCache` can parse, the real handler runs once with a caller
+As in `key_reads`, requests come in few *shapes*. A shape is everything between the key and the value: parameters and
+headers, apart from the length. For each shape that `RequestCache` can parse, the real handler runs once with a caller
 that does nothing. That yields templates for the RPC and the responses. The shortcut only accepts keys that no path or
 key rule changes or rejects.
 """
@@ -13,7 +13,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 from typing import Any
 
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.agent.write_shortcuts import WriteShortcuts
 from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.server.forwarded import DECLINED, PENDING, DoneCallback, Outcome
@@ -40,7 +40,7 @@ _REQUEST_HEAD = re.compile(
 )
 _LENGTH = re.compile(rb"\r\ncontent-length: (0|[1-9]\d{0,8})(?=\r\n)", re.IGNORECASE)
 
-type _Form = tuple[bytes, bytes]
+type _ShapeKey = tuple[bytes, bytes]
 """The bytes before and after the length. If `_LENGTH` does not match, the first part has everything."""
 
 
@@ -48,7 +48,7 @@ class WritePath(Record):
     """A node's write shortcut, together with a factory that creates the PUT handler for a given caller."""
 
     writes: WriteShortcuts
-    handler: Callable[[Caller], Handler]
+    handler: Callable[[RPCCaller], Handler]
 
 
 class _RequestShape(Record):
@@ -66,7 +66,7 @@ class _RequestShape(Record):
 
 
 class _RecordingCaller:
-    """A `Caller` that records the request instead of sending it, and returns `result`."""
+    """An `RPCCaller` that records the request instead of sending it, and returns `result`."""
 
     def __init__(self, result: bool) -> None:
         self.request: Any = None
@@ -89,7 +89,7 @@ class KeyWrites:
         self._cache = cache
         self._date_header = date_header
         self._reload_count = pipeline.reloads
-        self._request_shapes = BoundedCache[_Form, _RequestShape | None](SHAPES_MAX)
+        self._request_shapes = BoundedCache[_ShapeKey, _RequestShape | None](SHAPES_MAX)
         """The cached templates by parameters and headers.
 
         None marks a combination that this shortcut cannot handle.
@@ -106,8 +106,8 @@ class KeyWrites:
         key, head_after_key = head.groups()
         declared = _LENGTH.search(head_after_key)
         start, end = declared.span(1) if declared else (len(head_after_key),) * 2
-        form = head_after_key[:start], head_after_key[end:]
-        shape = self._request_shapes.get(form) or self._cache_shape(data, form)
+        shape_key = head_after_key[:start], head_after_key[end:]
+        shape = self._request_shapes.get(shape_key) or self._cache_shape(data, shape_key)
         if shape is None:
             return DECLINED
         value = data[head.end() :]
@@ -151,11 +151,11 @@ class KeyWrites:
         head.target = self._pipeline.locate(data.split(b" ", 2)[1].decode("ascii"), "PUT")
         return head
 
-    def _cache_shape(self, data: bytes, form: _Form) -> _RequestShape | None:
-        parsed_request = None if form in self._request_shapes else self._cache.parse(data)
-        if parsed_request is None or not self._cache.seen_before(b"".join(form)):
+    def _cache_shape(self, data: bytes, shape_key: _ShapeKey) -> _RequestShape | None:
+        parsed_request = None if shape_key in self._request_shapes else self._cache.parse(data)
+        if parsed_request is None or not self._cache.seen_before(b"".join(shape_key)):
             return None
-        return self._request_shapes.put(form, self._build_shape(*parsed_request))
+        return self._request_shapes.put(shape_key, self._build_shape(*parsed_request))
 
     def _build_shape(self, head: Head, raw_target: str) -> _RequestShape | None:
         pipeline = self._pipeline

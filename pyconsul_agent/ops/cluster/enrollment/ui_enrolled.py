@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from hashlib import sha256
 
 from pyconsul_agent.acl.access import ANYONE, needs
-from pyconsul_agent.agent.delegate import Caller
+from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.env.derived_tokens import link_accessor_id
 from pyconsul_agent.errors import NoLeader
 from pyconsul_agent.interfaces.http.handlers import ServerHandlers
@@ -41,7 +41,7 @@ class EnrolledUI(ServerHandlers):
 
     def __init__(
         self,
-        caller: Caller,
+        caller: RPCCaller,
         defaults: Defaults,
         new_uuid: Callable[[], str],
         monotonic: Callable[[], float],

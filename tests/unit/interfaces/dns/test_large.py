@@ -80,4 +80,4 @@ def test_cached_replies_keep_size_and_sample_all_instances(type_, size):
         (first.flags, len(first.answers))
     }
     assert len({record for message in cached_replies for record in message.answers}) > 3 * len(first.answers)
-    assert outcome.made_of.enough < 300
+    assert outcome.made_of.needed_count < 300

@@ -50,7 +50,7 @@ class EnrollmentRows:
         try:
             stored_trust = TRUST.codec.decode(entry.value)
         except NewerFormat as error:
-            return Trust(format=error.found)
+            return Trust(format=error.version)
         except ValueError, DecodeError:  # nothing is granted until the leader has written its own copy back
             return Trust()
         own_trust = self._own_trust()
