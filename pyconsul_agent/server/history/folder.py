@@ -250,11 +250,6 @@ class JournalFiles:
             after_index = int(match[1])
             size = self._files.size(f"{self._path}/{match[0]}")
             segments.append(Segment(after_index, int(match[2]), after_index, size, has_rows=True, format=int(match[3])))
-        first_v2_index = min((segment.after for segment in segments if segment.format > 1), default=None)
-        if first_v2_index is not None and any(
-            segment.format == 1 and segment.after >= first_v2_index for segment in segments
-        ):
-            segments = [segment for segment in segments if segment.format == 1]  # an earlier release has run since
         expected_names = {segment.name + suffix for segment in segments for suffix in ("", INDEX_SUFFIX)}
         for name in names:
             # Remove leftover files, because they may contain values.

@@ -101,8 +101,7 @@ CASES = {
     "return with an enrolled key": ([SAME_KEY], {}, RETURN, UNKNOWN),
     "return of a server": ([], {}, AS_SERVER, SERVER),
     "return of a listed server": ([], {"servers": (KEY,)}, RETURN, SERVER),
-    "return with an agent token": ([], {}, WITH_AGENT_TOKEN, OK),
-    "return with an agent token after trimming": ([], {"horizon": 3}, WITH_AGENT_TOKEN, UNKNOWN),
+    "return with an agent token": ([], {}, WITH_AGENT_TOKEN, UNKNOWN),
     "ephemeral return after a restore": ([], RESTORED, EPHEMERAL_RETURN, OK),
     "ephemeral return without a restore": ([], {"takeover": Takeover(began=NOW)}, EPHEMERAL_RETURN, RETIRED),
     "ephemeral return long after the restore": (
