@@ -135,8 +135,7 @@ class _OutputBuffer:
                         await self._wake.wait()
             except TimeoutError:
                 pass  # send the partial chunk
-        data = bytes(self._pending_bytes[:CHUNK_BYTES])
-        del self._pending_bytes[:CHUNK_BYTES]
+        data = self._pending_bytes.take_bytes(min(CHUNK_BYTES, len(self._pending_bytes)))
         return None if self.ended and not data else data
 
     async def _wait_for_wakeup(self, limit_s: float) -> None:

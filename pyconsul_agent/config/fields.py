@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from types import MappingProxyType
 from typing import Any, TypedDict, Unpack
 
 from pyconsul_agent.primitives.record import field
@@ -11,7 +10,7 @@ from pyconsul_agent.primitives.record import field
 Raw = Mapping[str, Any]
 """A decoded configuration block, mapping lowercase keys to strings, numbers, booleans, lists and nested blocks."""
 
-EMPTY_MAPPING: Mapping[str, Any] = MappingProxyType({})
+EMPTY_MAPPING: Mapping[str, Any] = frozendict()
 
 
 class FieldOptions(TypedDict, total=False):
@@ -27,8 +26,6 @@ class FieldOptions(TypedDict, total=False):
 
 def _option(kind: str, default: Any, options: FieldOptions) -> Any:
     metadata = {"kind": kind, "key": "", **options}
-    if default is EMPTY_MAPPING:
-        return field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata)
     return field(default=default, metadata=metadata, repr=kind != "blocks")  # watch blocks may contain tokens
 
 
@@ -91,7 +88,7 @@ def text_map(**options: Unpack[FieldOptions]) -> Mapping[str, str]:
 def secret_map(**options: Unpack[FieldOptions]) -> Mapping[str, str]:
     """Declare a map of secret strings, which is omitted from `repr`."""
     metadata = {"kind": "text_map", "key": "", **options}
-    declaration: Mapping[str, str] = field(default_factory=lambda: EMPTY_MAPPING, metadata=metadata, repr=False)
+    declaration: Mapping[str, str] = field(default=EMPTY_MAPPING, metadata=metadata, repr=False)
     return declaration
 
 

@@ -285,8 +285,7 @@ class MessageSplitter:
             if len(self._buffer) > self._bytes_max:
                 raise DecodeError(f"message exceeds {self._bytes_max} bytes")
             return None
-        value = unpack(bytes(self._buffer[:end]))
-        del self._buffer[:end]
+        value = unpack(self._buffer.take_bytes(end))
         self._scanner.begin(0)
         _check_structure(value, depth=0)
         return (value,)

@@ -223,8 +223,7 @@ class ResponseParser:
         while count and not self.is_complete:
             while not self._unread_data:
                 yield
-            data = bytes(self._unread_data[:count])
-            del self._unread_data[:count]
+            data = self._unread_data.take_bytes(min(count, len(self._unread_data)))
             count -= len(data)
             self._decompress(data)
 

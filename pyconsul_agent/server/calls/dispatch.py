@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping
-from types import MappingProxyType
 from typing import Any, Protocol
 
 from pyconsul_agent.acl.access import ANY_CALLER_CALL_BYTES_MAX
@@ -57,7 +56,7 @@ from pyconsul_agent.wire.sliced import encode_in_steps
 EXPECTED_ELECTION_S = 2.0
 """The time within which a crashed leader is expected to be replaced, given a quorum."""
 
-NO_DISABLED_SERVICES: Mapping[str, str] = MappingProxyType({})
+NO_DISABLED_SERVICES: Mapping[str, str] = frozendict()
 
 
 class CallForwarder(Protocol):
