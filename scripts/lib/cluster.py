@@ -91,7 +91,8 @@ class Enrollment:
     """The files written by `cluster prepare`, and the flags that make agents create or join the secured cluster."""
 
     def __init__(self, python: str, data: Path) -> None:
-        self._data, self._folder, self._python = data, data / "enrollment", python
+        self._folder, self._python = data / "enrollment", python
+        self.token_file = data / "server1" / "admin.token"
         command = [python, "-m", "pyconsul_agent", "cluster", "prepare", f"-out={self._folder}"]
         subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.DEVNULL)
 
@@ -105,7 +106,7 @@ class Enrollment:
 
     def hints(self, host: str, http: int) -> list[str]:
         """Return instructions for connecting to the cluster."""
-        token = str(self._data / "server1" / "admin.token")
+        token = str(self.token_file)
         login = ["env", f"PYTHONPATH={ROOT}", self._python, "-m", "pyconsul_agent", "ui"]
         login += [f"-http-addr={host}:{http}", f"-token-file={token}"]
         return [
@@ -247,6 +248,12 @@ def demonstrate(
         security = tls or enrollment
         return security.flags(name, cluster.ports_of(name).http) if security else []
 
+    def three_servers_vote() -> None:
+        token = enrollment.token_file.read_text().strip() if enrollment else ""
+        reply = http(cluster.outside("client1"), cluster.public.http, "/v1/operator/raft/configuration", token=token)
+        voters = [server["Node"] for server in reply["Servers"] if server["Voter"]]
+        assert len(voters) == 3, f"the voters are {voters}"
+
     # The join token determines an agent's role. A new agent retries its join until the first server is the leader.
     server, joining = ([], "-retry-join") if enrollment else (["-server"], "-join")
     founding = [] if enrollment else ["-bootstrap-expect", "3"]
@@ -265,7 +272,7 @@ def demonstrate(
         host, public = cluster.outside("client1"), cluster.public
         try:
             until(lambda: _led(http(host, public.http, "/v1/status/leader")), 30)
-            until(lambda: _three(http(host, public.http, "/v1/status/peers")), 30)
+            until(three_servers_vote, 60)
             if site:
                 site.connect(host, public.http)
             # Before this point, Ctrl-C stopped everything immediately, as there was no cluster to leave.
@@ -339,10 +346,6 @@ def demonstrate_wan(cluster, screen: Screen) -> int:
 
 def _both(actual: object, expected: list[str]) -> None:
     assert actual == expected, f"datacenters are {actual}"
-
-
-def _three(peers: list[str]) -> None:
-    assert len(peers) == 3, f"the servers are {peers}"
 
 
 def _up(cluster, name: str) -> None:

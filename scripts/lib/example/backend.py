@@ -119,9 +119,9 @@ class Backend(Protocol):
         """Stop and remove all remaining agents."""
 
 
-def http(host: str, port: int, path: str, *, method: str = "GET", body: bytes | None = None) -> Any:
+def http(host: str, port: int, path: str, *, method: str = "GET", body: bytes | None = None, token: str = "") -> Any:
     """Send a request and return its JSON or text body. Raises AssertionError with the status or transport error."""
-    request = urllib.request.Request(f"http://{host}:{port}{path}", data=body, method=method)
+    request = urllib.request.Request(f"http://{host}:{port}{path}", body, {"X-Consul-Token": token}, method=method)
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
     try:
         with opener.open(request, timeout=10) as answer:
