@@ -27,7 +27,7 @@ CLOSED = "this Consul client has been closed"
 _UNSAFE_CHARACTERS = patterns.pattern(r"[^!-\"$-~]+")
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Reply:
     """A raw HTTP response. `index` is the value of the X-Consul-Index header, or 0 if it is missing."""
 

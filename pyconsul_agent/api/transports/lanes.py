@@ -30,7 +30,7 @@ _RELEASE_PATHS = ("/v1/session/destroy/", "/v1/agent/service/deregister/")
 _CHECK_UPDATE_PATHS = tuple(f"/v1/agent/check/{verb}/" for verb in ("update", "pass", "warn", "fail"))
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Limits:
     """Limits on a process's concurrent requests to one agent. An agent accepts 200 connections from another host.
 
