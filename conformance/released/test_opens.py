@@ -14,7 +14,7 @@ A question is a path, or `SECRET@path` for one with another token (`@path`: with
 were made for these archives.
 
 If the data directory has backups, the newest one must also found a cluster (`-init -restore`) with the same keys and
-config entries.
+config entries. Without enrollment, `snapshot restore` loads it into a new server.
 """
 
 from __future__ import annotations
@@ -199,9 +199,13 @@ def differences(command: list[str], archive: Path, *, from_backup: bool = False)
         except (tarfile.TarError, EOFError, OSError, zlib.error) as error:
             return [f"cannot be unpacked: {error}"]
         data, flags, prefixes = folder / "data", [], ("",)
+        restore_arguments = []
         if from_backup:
-            newest = max(data.glob("backups/*.backup"))
-            flags = ["-init", f"-restore={newest}", f"-backup-key-file={data}/backup.key"]
+            newest, key_flag = max(data.glob("backups/*.backup")), f"-backup-key-file={data}/backup.key"
+            if (data / "enrollment.json").exists():
+                flags = ["-init", f"-restore={newest}", key_flag]
+            else:
+                restore_arguments = ["snapshot", "restore", key_flag, str(newest)]
             data, prefixes = folder / "new", ("/v1/kv", "/v1/config")
         (folder / "config.json").write_text(json.dumps(config(archive, data)))
         agent = subprocess.Popen(
@@ -211,6 +215,8 @@ def differences(command: list[str], archive: Path, *, from_backup: bool = False)
             if not came_up(agent, lambda: ask("/v1/kv/?keys&consistent", token) != {"status": 500}):
                 log.seek(0)
                 return [f"did not open: {log.read()[-600:]}"]
+            if restore_arguments:
+                subprocess.run([*command, *restore_arguments], check=True, timeout=START_S)
             time.sleep(SETTLE_S)
             return compared(archive, folder, age_s, prefixes)
         except (OSError, ValueError) as error:
