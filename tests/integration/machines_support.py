@@ -16,8 +16,6 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
-from packaging.requirements import Requirement
-
 from scripts.lib.host.network import go_offline
 from tests.support.processes import ROOT
 from tests.support.programs import Missing, call, ensure_installed, program
@@ -26,7 +24,6 @@ from tests.support.waiting import wait_for
 
 BRIDGE = "machines0"
 PACKAGES = "systemd,systemd-sysv,systemd-container,dbus,python3,python3-venv,sudo,procps,iproute2"
-DEBIAN_VERSION = "3.11.2"
 VERSION_FILE = ROOT / ".python-version"
 VERSION = VERSION_FILE.read_text().strip()
 ADD_PYTHON = ROOT / "scripts/add-python"
@@ -56,59 +53,47 @@ def _make_debian(folder: Path) -> None:
 
 
 def _prepare_root(root: Path, *requirements: str | Path) -> None:
-    """Create a Debian system with both Pythons, and with the wheels that pip needs offline.
-
-    They serve this checkout and `requirements` on our Python, and the previous release on Debian's.
-    """
+    """Create a Debian system with both Pythons, and the wheels that this checkout and `requirements` need."""
     call("cp", "-aT", ensure_installed("debian12", (Path(__file__),), _make_debian) / "root", root)
     call(ADD_PYTHON, root)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     requirements += (*project["project"]["dependencies"], *project["build-system"]["requires"])
-    download = (*PIP, "download", "--only-binary=:all:", "-d", root / "wheels")
-    call(*download, f"--python-version={VERSION}", "-r", LOCK_FILE)
-    call(*download, f"--python-version={VERSION}", *requirements)  # these must not reach a pinned installation
-    released_pins = (*_released_pins("runtime"), *_released_pins("build"))
-    call(*download, f"--python-version={DEBIAN_VERSION}", "--no-deps", *released_pins)
+    _download(root, "-r", LOCK_FILE)
+    _download(root, "-r", ROOT / "requirements/build.txt")
+    _download(root, *requirements)  # these must not reach a pinned installation
     (root / "etc/pip.conf").write_text("[global]\nno-index = true\nfind-links = /wheels\n")
     _run_in(root, "SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id")
     _run_in(root, f"python3 -m compileall -q /usr/local/python/lib/python{VERSION}")  # the agent's user cannot
 
 
-def _released_pins(lock_name: str) -> list[str]:
-    """Return what a lock file of the previous release pins for Debian's Python. pip would read it for ours."""
-    text = call("git", "-C", ROOT, "show", f"{RELEASES[PREVIOUS_RELEASE]}:requirements/{lock_name}.txt")
-    debian = {"python_version": DEBIAN_VERSION.rpartition(".")[0], "python_full_version": DEBIAN_VERSION}
-    pins = [Requirement(line.removesuffix("\\")) for line in text.splitlines() if line[:1].isalnum()]
-    return [f"{pin.name}{pin.specifier}" for pin in pins if not pin.marker or pin.marker.evaluate(debian)]
+def _download(root: Path, *requirements: str | Path) -> None:
+    call(*PIP, "download", "--only-binary=:all:", f"--python-version={VERSION}", "-d", root / "wheels", *requirements)
 
 
 def _run_in(root: Path, script: str) -> None:
     call("chroot", root, "env", "-i", f"PATH={ENVIRON['PATH']}", "sh", "-ec", script)
 
 
-def _install_release(folder: Path, python: str, pip_arguments: str) -> None:
-    """Create a system with the previous release's wheel in a virtual environment, /opt/pyconsul."""
+def _make_image(folder: Path) -> None:
+    """Install the packages that this checkout needs in /opt/pyconsul. Its code is mounted over the installed one."""
     root = folder / "root"
-    commit = RELEASES[PREVIOUS_RELEASE]
-    call("git", "-C", ROOT, "archive", "-o", folder / "released.tar.gz", "--prefix=released/", commit)
-    call(*PIP, "wheel", "--no-deps", "-w", root / "srv", folder / "released.tar.gz")
     _prepare_root(root)
-    (root / "srv/current.txt").write_text(LOCK_FILE.read_text())
-    (root / "srv/released.txt").write_text("\n".join(_released_pins("runtime")))
-    script = f"""{python} -m venv /opt/pyconsul && /opt/pyconsul/bin/pip install {pip_arguments}
-        /opt/pyconsul/bin/pip install --no-deps /srv/*.whl
+    _copy_checkout(root / "srv/first")
+    script = f"""{INTERPRETER} -m venv /opt/pyconsul && cd /srv/first
+        /opt/pyconsul/bin/pip install -r requirements/runtime.txt && /opt/pyconsul/bin/pip install --no-deps .
         ln -s /opt/pyconsul/bin/pyconsul /usr/local/bin/"""
     _run_in(root, script)
 
 
-def _make_image(folder: Path) -> None:
-    """Install the Python and the packages that this checkout needs. Its code is mounted over the release's."""
-    _install_release(folder, INTERPRETER, "-r /srv/current.txt")
-
-
 def _make_released_image(folder: Path) -> None:
-    """Install the previous release on Debian's Python, with its own versions of the packages."""
-    _install_release(folder, "/usr/bin/python3", "-c /srv/released.txt /srv/*.whl")
+    """Install the previous release as its production guide says."""
+    root, archive = folder / "root", folder / "released.tar"
+    _prepare_root(root)
+    call("git", "-C", ROOT, "archive", "-o", archive, "--prefix=released/", RELEASES[PREVIOUS_RELEASE])
+    call("tar", "-C", root / "srv", "-xf", archive)
+    for lock in ("runtime", "build"):
+        _download(root, "-r", root / f"srv/released/requirements/{lock}.txt")
+    _run_in(root, "/srv/released/scripts/install")
 
 
 def _make_bare_image(folder: Path) -> None:
@@ -247,8 +232,8 @@ def create_machines(
 ) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
-    /opt/pyconsul has this checkout's package. With `is_released` it has the previous release on Debian's Python, and
-    the checkout is in CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
+    /opt/pyconsul has this checkout's package. With `is_released` it has the previous release, and the checkout
+    is in CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
     """
     for name in ("debootstrap", "micromamba", "nsenter", "ip", "pgrep"):
         program(name)

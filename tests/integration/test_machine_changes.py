@@ -118,12 +118,8 @@ def program(machine):
     return running
 
 
-def running_python(machine):
-    return machine.ok(f"readlink /proc/{machine.shown('MainPID')}/exe")
-
-
 def files_of_the_first_release(machine):
-    return machine.ok("cd /opt/pyconsul && find bin lib -printf '%p %s %T@\\n' | sort | sha256sum")
+    return machine.ok("cd /opt/pyconsul/releases/1 && find bin lib -printf '%p %s %T@\\n' | sort | sha256sum")
 
 
 @pytest.fixture(scope="module")
@@ -135,7 +131,6 @@ def site():
 def test_upgrade_without_a_supported_python_changes_nothing(site):
     machine = site.client
     before = machine.shown("MainPID")
-    assert "Nothing was changed" in machine.run(f"sudo pyconsul upgrade {CHECKOUT}").stderr
     machine.ok(f"mv {INTERPRETER} /srv/python")
     result = machine.run(f"sudo {CHECKOUT}/scripts/install")
     machine.ok(f"mv /srv/python {INTERPRETER}")
@@ -148,13 +143,12 @@ def test_upgrade_does_not_disturb_other_machines(site):
         before = files_of_the_first_release(machine)
         with site.assert_no_disruption("upgrade", machine):
             print(machine.ok(f"umask 077; sudo {CHECKOUT}/scripts/install"))
-        assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
-        assert running_python(machine) == INTERPRETER
+        assert program(machine) == "/opt/pyconsul/releases/2/bin/pyconsul"
         assert files_of_the_first_release(machine) == before
 
 
 def test_installed_packages_equal_the_lock_file(site):
-    installed = site.client.ok("/opt/pyconsul/releases/1/bin/pip list --format=freeze").lower().replace("_", "-")
+    installed = site.client.ok("/opt/pyconsul/releases/2/bin/pip list --format=freeze").lower().replace("_", "-")
     unlocked_lines = set(installed.split()) - set(LOCK_FILE.read_text().split())
     assert {line.partition("==")[0] for line in unlocked_lines} <= {"pip", "setuptools", "pyconsul-agent"}
     assert "uvloop==" in installed
@@ -225,8 +219,7 @@ def test_rollback_works_after_host_changes(site):
     for machine in reversed(site.members):
         with site.assert_no_disruption("rollback", machine):
             print(machine.ok("sudo pyconsul upgrade -rollback"))
-        assert program(machine) == "/opt/pyconsul/bin/pyconsul"
-        assert running_python(machine) == "/usr/bin/python3.11"
+        assert program(machine) == "/opt/pyconsul/releases/1/bin/pyconsul"
 
 
 def test_promoted_client_replaces_retired_server(site):
