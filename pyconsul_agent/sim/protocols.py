@@ -16,7 +16,7 @@ class Network(Protocol):
     """The reachability, latency and scheduling methods that sockets need from `net.SimNetwork`."""
 
     loop: SimLoop
-    random: random.Random
+    rng: random.Random
     groups: dict[Address, list[Any]]
     stalled_ends: set[Any]
 
