@@ -30,9 +30,10 @@ def test_server_is_refused_before_it_writes_anything(tmp_path, module, command):
     assert not (tmp_path / "data").exists()
 
 
-@pytest.mark.parametrize("module", ["cryptography", "dnslib", "h2", "jwt", "msgspec"])
-def test_agent_names_a_missing_library_before_it_writes_anything(tmp_path, module):
-    done = run_without(module, ["agent", "-config-file"], tmp_path, is_server=True)
+@pytest.mark.parametrize("command", [["validate"], ["agent", "-config-file"]], ids=lambda words: words[0])
+@pytest.mark.parametrize("module", ["cryptography", "dnslib", "h2", "httptools", "jwt", "msgspec"])
+def test_missing_library_is_named_before_anything_is_written(tmp_path, module, command):
+    done = run_without(module, command, tmp_path, is_server=True)
     assert done.returncode == 1
     assert done.stderr.startswith(f"Error: this command needs {module}, which is not installed")
     assert not (tmp_path / "data").exists()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Mapping, Sequence
-from importlib.util import find_spec
 from typing import Any, Literal
 
 from pyconsul_agent.cli.command import Command, Context
@@ -13,12 +12,9 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.python_build import require_agent_libraries
 from pyconsul_agent.errors import ConfigError
-from pyconsul_agent.primitives.dependencies import DEPENDENCIES
 lazy from pyconsul_agent.app import process
-
-UNNEEDED_DEPENDENCIES = ("aiohttp", "re2")
-"""An agent never imports the first. Without the second, it refuses regular expressions."""
 
 # flag, kind, configuration key, help
 _CONFIG_KEY_FLAGS: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
@@ -267,18 +263,11 @@ def build_options(sources: Sources, env: Env) -> Options:
     return configure(sources, files=env.files, interfaces=env.interfaces.addresses(), hostname=env.hostname)
 
 
-def _check_dependencies() -> None:
-    """Raise ModuleNotFoundError for a missing library, which would otherwise show only at its first use."""
-    for name in DEPENDENCIES:
-        if name not in UNNEEDED_DEPENDENCIES and find_spec(name) is None:
-            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
-
-
 def run(context: Context, arguments: Sequence[str]) -> int:
     """Run an agent and return its exit code."""
     if arguments:
         return context.print_error(f"==> Unexpected extra arguments: [{' '.join(arguments)}]")
-    _check_dependencies()
+    require_agent_libraries()
     env = context.make_env()
 
     def read() -> Options:
