@@ -47,7 +47,7 @@ class Net:
     def __init__(self, draw: random.Random) -> None:
         self.draw = draw
 
-    async def questions(self, try_fast_reply, receive, host, port):
+    async def serve_udp(self, try_fast_reply, receive, host, port):
         self.quick, self.receive = try_fast_reply, receive
         return self
 

@@ -46,7 +46,7 @@ class World:
         self.features = {"fs": 1} if features is None else features
         self.known = {own, primary}
         self.datacenters = SimpleNamespace(
-            own=own, primary=primary, servers_in=self.servers_in, is_known=self.known.__contains__
+            local=own, primary=primary, servers_in=self.servers_in, is_known=self.known.__contains__
         )
         self.duties = Federation(self.store, self, self.blocking(), self.call, self.datacenters, Clock(), self.log)
 
