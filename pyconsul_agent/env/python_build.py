@@ -1,4 +1,4 @@
-"""Finds the modules that this build of Python lacks, and the libraries that this installation lacks.
+"""Finds the modules that this build of Python lacks.
 
 Python's build leaves out a module if the headers of its library are missing, and still succeeds.
 """
@@ -8,16 +8,11 @@ from __future__ import annotations
 import importlib
 import sys
 from collections.abc import Sequence
-from importlib.util import find_spec
-
-from pyconsul_agent.primitives.dependencies import DEPENDENCIES
 
 LIBRARY_BY_MODULE = {"_ctypes": "libffi", "_sqlite3": "SQLite", "_ssl": "OpenSSL", "zlib": "zlib"}
 """The optional modules that an agent uses, and the library that each is built with."""
 SERVER_MODULE = "_sqlite3"
 """The module of the Raft log, which a client does not need."""
-UNNEEDED_DEPENDENCIES = ("aiohttp", "re2")
-"""An agent never imports the first. Without the second, it refuses regular expressions."""
 
 
 def incomplete_python_problem(*, is_server: bool) -> str | None:
@@ -34,13 +29,6 @@ def incomplete_python_message(modules: Sequence[str]) -> str:
         f"the Python at {sys.executable} is incomplete, because it cannot import {names}: use a complete Python "
         f"(docs/learn/install.md), or build it again with the development files of {libraries}"
     )
-
-
-def require_agent_libraries() -> None:
-    """Raise ModuleNotFoundError for a missing library, which would otherwise show only at its first use."""
-    for name in DEPENDENCIES:
-        if name not in UNNEEDED_DEPENDENCIES and find_spec(name) is None:
-            raise ModuleNotFoundError(f"No module named {name!r}", name=name)
 
 
 def can_import(name: str) -> bool:

@@ -12,9 +12,8 @@ from pyconsul_agent.config.configure import configure
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.base import Env
-from pyconsul_agent.env.python_build import require_agent_libraries
 from pyconsul_agent.errors import ConfigError
-lazy from pyconsul_agent.app import process
+lazy from pyconsul_agent.app import preflight, process
 
 # flag, kind, configuration key, help
 _CONFIG_KEY_FLAGS: tuple[tuple[str, Kind | Literal["duration-text"], str, str], ...] = (
@@ -267,7 +266,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     """Run an agent and return its exit code."""
     if arguments:
         return context.print_error(f"==> Unexpected extra arguments: [{' '.join(arguments)}]")
-    require_agent_libraries()
+    preflight.require_agent_libraries()
     env = context.make_env()
 
     def read() -> Options:

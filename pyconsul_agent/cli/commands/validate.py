@@ -8,7 +8,6 @@ from contextlib import contextmanager
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.env.python_build import require_agent_libraries
 from pyconsul_agent.errors import ConfigError
 lazy from pyconsul_agent.app import preflight
 lazy from pyconsul_agent.config.configure import configure
@@ -34,7 +33,7 @@ def validate_options(
     context: Context, paths: Sequence[str], config_format: str, **assumed_flags: str
 ) -> tuple[Options, list[ConfigWarning]]:
     """Return the validated options and their warnings. Files override the `assumed_flags` keys. Raises ConfigError."""
-    require_agent_libraries()
+    preflight.require_agent_libraries()
     env = context.make_env()
     sources = Sources(
         list_flags=assumed_flags,
