@@ -21,6 +21,11 @@ ROWS_PER_STATEMENT = 64
 
 Larger batches use several statements in one transaction.
 """
+BYTES_PER_STATEMENT = 128 * 1024
+"""The maximum size of several entries in one INSERT.
+
+There is a cached statement for each number of rows, and each keeps a copy of the values that it inserted last.
+"""
 COLUMNS = "idx, term, type, data, extensions, appended, crc"
 
 
@@ -94,8 +99,20 @@ _INSERTS_BY_ROW_COUNT = [
 ]
 
 
+def fits_one_statement(entries: Sequence[LogEntry]) -> bool:
+    """Return whether `insert` needs only one statement, and is therefore atomic without a transaction."""
+    if len(entries) > ROWS_PER_STATEMENT:
+        return False
+    return len(entries) <= 1 or sum(len(entry.data or b"") for entry in entries) <= BYTES_PER_STATEMENT
+
+
 def insert(connection: sqlite3.Connection, entries: Sequence[LogEntry]) -> None:
-    """Insert up to ROWS_PER_STATEMENT entries with one statement."""
+    """Insert entries with few statements."""
+    if not fits_one_statement(entries):
+        middle = len(entries) // 2
+        insert(connection, entries[:middle])
+        insert(connection, entries[middle:])
+        return
     values: list[object] = []
     for entry in entries:
         index = entry.index
