@@ -106,6 +106,9 @@ def test_closed_connections_are_freed_without_gc():
             writer.write(b"GET /v1/echo HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/block HTTP/1.1\r\nHost: x\r\n\r\nGET /v1/e")
             await asyncio.sleep(1)
             writer.transport.abort()
+        async with connection(bench) as (reader, writer):
+            writer.write(b"PUT /v1/echo HTTP/1.1\r\nHost: x\r\nExpect: nothing\r\nContent-Length: 1\r\n\r\n")
+            assert (await reader.read()).startswith(b"HTTP/1.1 417")
         await asyncio.sleep(1)
         return [obj for obj in gc.get_objects() if isinstance(obj, RequestReader) and obj._log is bench.log]
 
