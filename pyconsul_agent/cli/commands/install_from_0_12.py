@@ -27,6 +27,7 @@ USER = "consul"
 PLACEHOLDER_MARK = (
     "# Written by `pyconsul install -from-consul`. `pyconsul install -remove` gives Consul this name back."
 )
+UNFINISHED = "Error: the move is not finished; fix this, and run the command again"
 VERSION_FILE = "reported-version.hcl"
 MOVED_PREFIX = "zz-pyconsul-"
 """Makes the moved files come last, so that they still override Consul's."""
@@ -47,14 +48,15 @@ def run(context: Context) -> int:
     if context.on("dry-run"):
         context.print_line(f"Would move the agent from {systemd.UNIT} to {UNIT}, in a planned restart.")
         return 0
-    with fail_on_error("Error: the move is not finished; fix this, and run the command again", OSError):
+    with fail_on_error(UNFINISHED, OSError):
         if (agent := agent_process.find_in(systemd.UNIT)) and (
             old := install_in_unit.read_options(context, agent)
         ).server:
             install_switch.prepare_server(context, old)
         with install.interruptible():
             if systemd.UNIT_FILE.exists():
-                _move_agent(context, release)
+                with fail_on_error(UNFINISHED, Failure):
+                    _move_agent(context, release)
             _remove_remains()
             options, outcome = install_in_unit.start_agent(context, UNIT)
     context.print_line(f"The agent now runs in {UNIT}. {systemd.UNIT} and the user {systemd.NAME} are gone.")
