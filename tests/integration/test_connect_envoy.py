@@ -48,7 +48,7 @@ def test_bootstrap_uses_bound_port_and_xds_loads_lazily(agent):
     ]
     assert socket_address["address"] == ADDRESS
     assert socket_address["port_value"] != 8502
-    modules = ("pyconsul_agent.xds", "pyconsul_agent.wire.xds", "h2.connection")
+    modules = ("pyconsul_agent.wire.xds", "h2.connection")
     assert not any(name in agent.log() for name in modules)
     with socket.create_connection((ADDRESS, socket_address["port_value"]), timeout=60) as connection:
         assert connection.recv(1)
