@@ -35,11 +35,16 @@ def keep_program(machine: switched.Machine) -> None:
     """Give Consul's program a second name, and guard its package. It can be repeated. Raises Failure and OSError."""
     if not os.path.lexists(machine.kept_program) and switched.launched_release() is None:
         os.link(machine.program, machine.kept_program, follow_symlinks=False)
-    if package := _debian_package(machine.program):
-        if machine.program not in diverted_paths():
-            _divert("--add", machine.program)
+    guard_package(machine.program)
+
+
+def guard_package(program: str) -> None:
+    """Guard the package that owns this program, if there is one. It can be repeated. Raises Failure and OSError."""
+    if package := _debian_package(program):
+        if program not in diverted_paths():
+            _divert("--add", program)
         _install_guard(package)
-    elif package := _query("rpm", "--query", "--file", "--queryformat=%{NAME}", machine.program):
+    elif package := _query("rpm", "--query", "--file", "--queryformat=%{NAME}", program):
         for directory in filter(Path.is_dir, PROTECTED_DIRS):
             switched.write_file(directory / f"{GUARD}.conf", f"{package}\n")
 

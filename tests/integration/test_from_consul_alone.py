@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 
 import pytest
 
@@ -31,6 +32,10 @@ RELEASE_WITH_PLACEHOLDER = "c63935972"
 """The commit of 0.12.0."""
 CONFIG = {"server": True, "bootstrap_expect": 1, "retry_join": ["10.77.0.1"], "performance": {"raft_multiplier": 1}}
 DROP_IN = "/etc/systemd/system/consul.service.d/site.conf"
+HOLD_DPKG_LOCK = (
+    "import fcntl, time; lock = open('/var/lib/dpkg/lock-frontend', 'w'); fcntl.lockf(lock, fcntl.LOCK_EX); "
+    "open('/run/locked', 'w'); time.sleep(600)"
+)
 
 
 @pytest.fixture
@@ -175,6 +180,12 @@ def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
     machine.ok(f"sudo pyconsul upgrade {consul_machines.copy_as_next_release(machine, '99.0.0')}")
     assert is_held() and "install -from-consul" in machine.run(GO_BACK).stderr
     if is_killed:
+        machine.ok("systemd-run --unit=update python3 -c " + shlex.quote(HOLD_DPKG_LOCK))
+        wait_for(lambda: machine.run("test -e /run/locked").returncode == 0, "dpkg's lock is held")
+        done = machine.run(SWITCH)
+        assert done.returncode == 1 and "run the command again: `dpkg --install" in done.stderr
+        assert machine.ok("systemctl cat consul").count("consul agent") == 0  # a boot would not start Consul
+        machine.ok("systemctl stop update")
         run_with_kills(machine, "-from-consul")
     else:
         machine.ok(SWITCH)

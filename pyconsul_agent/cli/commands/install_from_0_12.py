@@ -95,6 +95,10 @@ def _check(context: Context, release: Path) -> None:
 
 
 def _move_agent(context: Context, release: Path) -> None:
+    # dpkg fails while an update holds its lock. If Consul's unit were back by then, and its program not yet replaced,
+    # a boot before the command is repeated would start Consul next to the agent.
+    if _has_placeholder():
+        consul_package.guard_package(agent_process.real_parent(_consuls_program()))
     _restore_user()
     _restore_unit()
     machine = switched.read() or _describe(context)
