@@ -50,9 +50,10 @@ def agent_secret(seed: str, machine: Machine) -> str:
 
 
 def role_proof(grant: Grant, fingerprint: str) -> str:
-    """Return the secret that proves a machine's role to a cluster restored from before it enrolled.
+    """Return the secret that proves a server's role to a cluster restored from before it enrolled.
 
-    Only servers know the seed from which it is derived.
+    Only servers know the seed from which it is derived. A client's proof is its voucher. It also sends its agent
+    token, which servers of 0.12.0 accept instead.
     """
     return server_proof(grant.trust, fingerprint) if grant.role == SERVER else grant.agent_token
 
