@@ -43,7 +43,7 @@ def fail_on_error(text: str, *kinds: type[Exception]) -> Iterator[None]:
     try:
         yield
     except kinds as error:
-        raise Failure(f"{text}: {error}") from None
+        raise Failure(f"{text}: {str(error).removeprefix('Error: ')}") from None  # a Failure may have that prefix
 
 
 @contextmanager

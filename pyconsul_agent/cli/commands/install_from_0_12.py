@@ -131,9 +131,7 @@ def _describe(context: Context) -> switched.Machine:
         settings.append(install_in_unit.OLD_VERSION_SETTING)
     program = install_in_unit.next_program(UNIT)
     if not os.path.isfile(program):
-        raise Failure(
-            f"Error: the agent keeps running, but {UNIT} or its program is gone: install Consul, and try again"
-        )
+        raise Failure(f"the agent keeps running, but {UNIT} or its program is gone: install Consul")
     data_dir = str(install.DATA_DIR.resolve())
     node_id = install_switch.load_options(context, _flags()).node_id
     return switched.Machine(unit=UNIT, program=program, data_dir=data_dir, settings=tuple(settings), node_id=node_id)
