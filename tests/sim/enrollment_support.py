@@ -4,11 +4,13 @@ Keys come from the seed, and server ports judge the dates of certificates by the
 """
 
 import asyncio
+import contextlib
 import json
 
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
+from pyconsul_agent.sim.http_client import NoAnswer
 from pyconsul_agent.sim.world import World
 from pyconsul_agent.tls.certificates import read_certificate
 from pyconsul_agent.tls.contexts import AgentTLS, IssuedCertificate, TLSSettings, load_contexts
@@ -79,8 +81,9 @@ class Site(ACLCluster):
         for node in nodes:
             for _ in range(within_s):
                 await asyncio.sleep(1)
-                if node.running and self.cluster.leader and await self._serves(node):
-                    break
+                with contextlib.suppress(NoAnswer):  # a server restarts in place when it joins a restored cluster
+                    if node.running and self.cluster.leader and await self._serves(node):
+                        break
             else:
                 raise AssertionError(f"{node} does not serve\n{self.cluster.describe()}\n{''.join(self.log[-30:])}")
 
