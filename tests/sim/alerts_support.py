@@ -28,6 +28,7 @@ class Office:
         self.heads = []
         """The time and the head of each POST, including refused ones."""
         self.heartbeats = []
+        self.heartbeat_response = "200 OK"
         self.response = "200 OK"
         self.response_delay_s = 0
         self.refused_prefix = None
@@ -38,7 +39,7 @@ class Office:
         head = (await reader.readuntil(b"\r\n\r\n")).decode()
         response = "404 Not Found" if "/revoked" in head else self.response
         if head.startswith("GET"):
-            response = "200 OK"
+            response = self.heartbeat_response
             self.heartbeats.append(self.now())
         else:
             body = await reader.readexactly(int(head.lower().partition("content-length: ")[2].split()[0]))

@@ -25,8 +25,8 @@ def test_follower_reports_the_outcomes_of_the_leaders_last_requests():
         assert await outcomes() == ("", "delivered")
         await office.ok(follower, SEND_TEST)
         assert await outcomes() == ("delivered", "delivered")
-        usual_response = office.response
-        for office.response, outcome in (("500 Internal Server Error", "failed"), (usual_response, "delivered")):
+        for response, outcome in (("500 Internal Server Error", "failed"), ("200 OK", "delivered")):
+            office.response = office.heartbeat_response = response
             await office.ok(follower, SEND_TEST)
             assert await outcomes() == (outcome, outcome)
         office.response = "500 Internal Server Error"
