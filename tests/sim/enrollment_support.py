@@ -4,9 +4,9 @@ Keys come from the seed, and server ports judge the dates of certificates by the
 """
 
 import asyncio
-import contextlib
 import json
 
+from pyconsul_agent.errors import DialRefused
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.sim.cluster import DATA_DIR
 from pyconsul_agent.sim.env import make_env
@@ -81,9 +81,12 @@ class Site(ACLCluster):
         for node in nodes:
             for _ in range(within_s):
                 await asyncio.sleep(1)
-                with contextlib.suppress(NoAnswer):  # a server restarts in place when it joins a restored cluster
+                try:
                     if node.running and self.cluster.leader and await self._serves(node):
                         break
+                except NoAnswer as error:  # a server restarts in place when it joins a restored cluster
+                    if not isinstance(error.__cause__, DialRefused):
+                        raise
             else:
                 raise AssertionError(f"{node} does not serve\n{self.cluster.describe()}\n{''.join(self.log[-30:])}")
 
