@@ -43,8 +43,8 @@ def admin_secret(trust: Trust) -> str:
 def agent_secret(seed: str, machine: Machine) -> str:
     """Return the secret of a machine's agent token.
 
-    An ordinary machine's token also proves its enrollment after a restore. An ephemeral machine's token must not do so,
-    because its retirement leaves no record with which to reject that proof.
+    Servers of 0.12.0 accept an ordinary machine's token as proof of its enrollment after a restore. An ephemeral
+    machine's token must differ, because its retirement leaves no record with which to reject that proof.
     """
     return token_secret(seed, f"{EPHEMERAL} {machine.fingerprint}" if machine.retire_after_s else machine.fingerprint)
 
