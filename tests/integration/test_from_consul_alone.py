@@ -169,11 +169,15 @@ def test_package_is_removed_only_by_the_steps_of_the_guide(machine):
     assert running_release(machine) == VERSION and machine.ok("consul kv get color") == "blue"
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["purged", "killed"])
-def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
+def switch_with_0_12(machine):
     call("git", "-C", ROOT, "archive", "-o", machine.root / "srv/old.tar", "--prefix=old/", RELEASE_WITH_PLACEHOLDER)
     machine.ok(f"tar -C /srv -xf /srv/old.tar && sudo /srv/old/scripts/install && {SWITCH}")
     machine.write("/etc/pyconsul.d/own.hcl", 'node_meta { rack = "one" }')
+
+
+@pytest.mark.parametrize("is_killed", [False, True], ids=["purged", "killed"])
+def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
+    switch_with_0_12(machine)
     machine.ok("systemctl start dependent" if is_killed else "dpkg --purge consul && systemctl start dependent")
     machine.run("true" if is_killed else "userdel --force consul")
     dependent_pid, is_held = main_pid(machine, "dependent"), hold_lock(machine)
@@ -184,7 +188,7 @@ def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
         wait_for(lambda: machine.run("test -e /run/locked").returncode == 0, "dpkg's lock is held")
         done = machine.run(SWITCH)
         assert done.returncode == 1 and "run the command again: `dpkg --install" in done.stderr
-        assert machine.ok("systemctl cat consul").count("consul agent") == 0  # a boot would not start Consul
+        assert machine.ok("systemctl cat consul").count("consul agent") == 0  # the placeholder is still there
         machine.ok("systemctl stop update")
         run_with_kills(machine, "-from-consul")
     else:
@@ -193,9 +197,35 @@ def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
     assert running_release(machine) == "99.0.0" and main_pid(machine, "dependent") == dependent_pid
     assert get(machine, "agent/self")["Meta"]["rack"] == "one"
     machine.ok("! id pyconsul && ! ls -d /etc/pyconsul.d && ! ls -d /etc/systemd/system/pyconsul*")
+    assert machine.ok("find /etc/systemd/system -name pyconsul.service") == ""
     assert machine.ok("systemctl is-enabled consul") == "enabled"
     assert machine.ok("dpkg-divert --list '*pyconsul' | wc -l") == "1"
     machine.ok("sudo pyconsul upgrade -rollback")
     assert running_release(machine) == "0.12.0" and "v99.0.0" in machine.ok("pyconsul version")
     machine.ok(GO_BACK)
     assert running_release(machine) is None and machine.ok("consul kv get color") == "blue"
+
+
+def test_each_boot_during_the_move_from_0_12_starts_one_agent(machine):
+    switch_with_0_12(machine)
+    machine.ok(f"sudo pyconsul upgrade {consul_machines.copy_as_next_release(machine, '99.0.0')}")
+    machine.ok("systemctl add-wants multi-user.target dependent")
+
+    def boot_and_check(step):
+        machine.power_off()
+        machine.boot(until="systemctl is-active multi-user.target || systemctl is-active basic.target")
+        until_leading(machine)
+        started_units = [unit for unit in ("consul", "pyconsul") if has_started_agent(unit)]
+        assert len(started_units) == 1, step
+        assert get(machine, "agent/self")["Meta"]["rack"] == "one", step
+        wait_for(lambda: main_pid(machine, "dependent") != "0", f"the dependent unit runs after {step}")
+
+    def has_started_agent(unit):
+        start = machine.ok(f"systemctl show --value -p ExecStart {unit}")
+        return " agent " in start and "pid=0 " not in start
+
+    steps = run_with_kills(machine, "-from-consul", boot_and_check)
+    assert "os.rename /usr/bin/consul (1)" in steps
+    boot_and_check("the end")
+    assert running_release(machine) == "99.0.0" and machine.ok("consul kv get color") == "blue"
+    assert machine.ok("ls /etc/systemd/system/consul.service.d") == "zz-pyconsul.conf"

@@ -31,6 +31,7 @@ UNFINISHED = "Error: the move is not finished; fix this, and run the command aga
 VERSION_FILE = "reported-version.hcl"
 MOVED_PREFIX = "zz-pyconsul-"
 """Makes the moved files come last, so that they still override Consul's."""
+MOVE_DROP_IN_NAME = "zzz-pyconsul-move.conf"
 
 
 def run(context: Context) -> int:
@@ -95,11 +96,10 @@ def _check(context: Context, release: Path) -> None:
 
 
 def _move_agent(context: Context, release: Path) -> None:
-    # dpkg fails while an update holds its lock. If Consul's unit were back by then, and its program not yet replaced,
-    # a boot before the command is repeated would start Consul next to the agent.
-    if _has_placeholder():
+    if _has_placeholder():  # dpkg fails while an update holds its lock, so it runs while the units are unchanged
         consul_package.guard_package(agent_process.real_parent(_consuls_program()))
     _restore_user()
+    _skip_consuls_unit()
     _restore_unit()
     machine = switched.read() or _describe(context)
     switched.save(machine)
@@ -113,11 +113,27 @@ def _move_agent(context: Context, release: Path) -> None:
             _move(file, directory / f"{MOVED_PREFIX}{file.name}")
     if consul_unit.show(systemd.UNIT, "UnitFileState")["UnitFileState"] == "enabled":
         systemd.run_program("systemctl", "enable", UNIT)
-    systemd.run_program("systemctl", "disable", systemd.UNIT)
     consul_unit.hold(systemd.UNIT)
     consul_unit.end(systemd.UNIT, for_restart=True)
+    systemd.UNIT_FILE.unlink()  # from here on, a boot starts Consul's unit instead
+    switched.sync_directories(systemd.UNIT_FILE.parent)
     consul_unit.start(UNIT)
-    systemd.UNIT_FILE.unlink()
+
+
+def _skip_consuls_unit() -> None:
+    """Let systemd skip Consul's unit for as long as `pyconsul.service` exists. Units that require it still start.
+
+    That service wants Consul's unit. If the move stops after it has restored the unit, a boot would otherwise start
+    both, and Consul could take the agent's ports. Unlike the placeholder, the drop-in must not want the service:
+    a dependent unit that starts just after the old agent has ended would start that again.
+    """
+    lines = (
+        "# `pyconsul install -from-consul` is running, or was interrupted. Run it again.",
+        "[Unit]",
+        f"After={systemd.UNIT}",
+        f"ConditionPathExists=!{systemd.UNIT_FILE}",
+    )
+    switched.write_file(_drop_in_dir() / MOVE_DROP_IN_NAME, "".join(f"{line}\n" for line in lines))
 
 
 def _describe(context: Context) -> switched.Machine:
@@ -175,6 +191,10 @@ def _remove_remains() -> None:
     (install.CONFIG_DIR / VERSION_FILE).unlink(missing_ok=True)
     with suppress(OSError):  # it has files that the configuration refers to
         install.CONFIG_DIR.rmdir()
+    for link in systemd.UNIT_FILE.parent.glob(f"*/{systemd.UNIT}"):  # `systemctl disable` needs the unit's file
+        if link.is_symlink():
+            link.unlink()
+    consul_unit.remove_drop_in(_drop_in_dir() / MOVE_DROP_IN_NAME)
     consul_unit.release(systemd.UNIT)
     consul_unit.remove_drop_in(systemd.CONSUL_DROP_IN)
 
