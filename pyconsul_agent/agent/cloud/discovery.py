@@ -69,7 +69,7 @@ async def aws_addresses(process: Process, environ: Mapping[str, str], settings: 
     """Look up addresses for the `aws` provider by running `env.aws.lookup`. Secrets are passed on standard input."""
     addresses = await run_program(
         process,
-        package_files.program_command(package_files.AWS_LOOKUP, package_files.MACHINE_CAS),
+        package_files.program_command(package_files.AWS_LOOKUP, *package_files.AWS_IMPORTS),
         {**settings, **{key: effective_choice(settings, key) for key in AWS_CHOICES}},
         environ=environ,
         timeout_s=LOOKUP_TIMEOUT_S,

@@ -4,7 +4,7 @@ It reads the `provider=aws` settings as JSON. Its last output line is a JSON lis
 
 botocore holds the GIL while it loads its models, never frees their memory, and cannot be interrupted. A separate
 process shields the agent from this, and gives each lookup fresh credentials. Of pyconsul, it imports only
-`env.machine_cas`.
+`env.machine_cas` and `env.memory_file`.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import os
 import re
 import ssl
 import sys
-import tempfile
 import urllib.request
 from collections.abc import Iterator, Mapping
 from typing import Any
@@ -24,6 +23,7 @@ from botocore.config import Config
 from botocore.utils import IMDSRegionProvider
 
 from pyconsul_agent.env.machine_cas import trusted_bundle
+from pyconsul_agent.env.memory_file import descriptor_path, open_memory_file
 
 REQUEST_ATTEMPTS_MAX = 5
 """Attempts per request. botocore's standard mode backs off with jitter after throttling and transient errors."""
@@ -56,15 +56,10 @@ def go_compatible_session() -> Any:
 
 def _ca_bundle() -> str | None:
     """Return the path of a file with all trusted CAs, or None for botocore's own. botocore accepts only a path."""
-    if sys.platform != "linux":
-        return ssl.get_default_verify_paths().cafile
     certificates = trusted_bundle()
-    # The file has no name, because this process may be killed before it cleans up. With a read-only root, a container
-    # can still write to /dev/shm. Some builds of Python lack `os.memfd_create`.
-    with tempfile.TemporaryFile("w", dir="/dev/shm" if os.access("/dev/shm", os.W_OK) else None) as file:  # noqa: S108
-        file.write(certificates)
-        descriptor = os.dup(file.fileno())
-    return f"/proc/self/fd/{descriptor}" if certificates else None
+    # The file has no name, because this process may be killed before it cleans up.
+    descriptor = open_memory_file(certificates) if certificates else None
+    return ssl.get_default_verify_paths().cafile if descriptor is None else descriptor_path(descriptor)
 
 
 def detect_region(session: Any) -> str:

@@ -46,7 +46,7 @@ class S3Bucket:
         return await run_program(
             self._process,
             package_files.program_command(
-                package_files.S3_PROGRAM, package_files.MACHINE_CAS, package_files.AWS_LOOKUP
+                package_files.S3_PROGRAM, *package_files.AWS_IMPORTS, package_files.AWS_LOOKUP
             ),
             {"operation": operation, "settings": self._settings, "arguments": arguments},
             environ=self._environ,

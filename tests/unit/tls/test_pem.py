@@ -1,13 +1,16 @@
 """Certificates and keys from files: every form that people have is read right, or refused with the file's name."""
 
 import json
+import os
 import ssl
+import tempfile
 
 import pytest
 from cryptography.hazmat.primitives.serialization import PrivateFormat
 
 from pyconsul_agent.tls.pem import load_key_pair, read_ca_certificates, read_key_pair
 from tests.support.certificates import Authority, ed25519_key, p256_key, private, rsa_key
+from tests.support.platforms import needs_proc
 
 CA = Authority(make_key=p256_key)
 CERTIFICATE, KEY = CA.sign("server.dc1.consul")
@@ -55,6 +58,17 @@ def test_pem_is_read_in_any_editor_encoding(save):
     assert read_ca_certificates("ca", reader(ca=save(CA.pem + CERTIFICATE))) == [
         ssl.PEM_cert_to_DER_cert(CA.pem), ssl.PEM_cert_to_DER_cert(CERTIFICATE)
     ]  # fmt: skip
+
+
+@needs_proc
+@pytest.mark.parametrize("has_memfd_create", [True, False])
+def test_key_needs_no_temporary_directory(monkeypatch, has_memfd_create):
+    monkeypatch.setattr(tempfile, "tempdir", "/proc/missing")
+    if not has_memfd_create:
+        monkeypatch.delattr(os, "memfd_create", raising=False)
+    load_pair(CERTIFICATE, KEY)
+    with pytest.raises(ValueError, match="does not match"):
+        load_pair(CERTIFICATE, CA.sign("other")[1])
 
 
 @pytest.mark.parametrize("form", [PrivateFormat.PKCS8, PrivateFormat.TraditionalOpenSSL])
