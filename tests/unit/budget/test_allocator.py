@@ -54,6 +54,8 @@ def run_agent(directory, limit_bytes, options, variables):
         pytest.param(256 * MIB, "-E", {}, True, id="pipx"),
         pytest.param(256 * MIB, "-E", {"PYTHONMALLOC": "malloc"}, True, id="pipx, with the C library's allocator"),
         pytest.param(256 * MIB, "-E", {"PYTHONMALLOC": "pymalloc"}, False, id="pipx, with Python's allocator"),
+        pytest.param(256 * MIB, "-EP", {}, True, id="download"),
+        pytest.param(None, "-EP", {"PYTHONMALLOC": "malloc"}, True, id="download, with a choice and no limit"),
         pytest.param(256 * MIB, "-sE", {}, False, id="other options that ignore the environment"),
         pytest.param(1024 * MIB, "", {}, False, id="large"),
         pytest.param(None, "", {}, False, id="unknown"),
