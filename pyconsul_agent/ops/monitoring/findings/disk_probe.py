@@ -11,6 +11,7 @@ from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.config.options import PRE_RESTORE_DIR_PREFIX, Options
 from pyconsul_agent.env.base import Env
+from pyconsul_agent.env.download import REFUSED_PACKAGE_FILE
 from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.structs.observations import Observations
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, DIVERGED_PREFIX
@@ -29,6 +30,7 @@ class Inspection(Record):
 
     space: tuple[int, int] | None = None
     missing_python: str = ""
+    has_refused_package: bool = False
     unused_raft: str = ""
     set_aside: tuple[str, ...] = ()
     damaged_logs: tuple[str, ...] = ()
@@ -72,6 +74,7 @@ class DiskProbe:
             disk_slow_s=max(self._inspect_stopwatch.slow_s(now), self._write_stopwatch.slow_s(now)),
             disk_error=self._write_error or "",
             missing_python=self._inspection.missing_python,
+            has_refused_package=self._inspection.has_refused_package,
             unused_raft=self._inspection.unused_raft,
             set_aside=self._inspection.set_aside,
             damaged_logs=self._inspection.damaged_logs,
@@ -106,6 +109,7 @@ class DiskProbe:
         return Inspection(
             space=files.space(options.data_dir),
             missing_python=sys.executable if self._had_python and not files.exists(sys.executable) else "",
+            has_refused_package=files.exists(f"{sys.prefix}/{REFUSED_PACKAGE_FILE}"),
             unused_raft=raft if has_raft and not options.server else "",
             set_aside=self._paths_in(options.data_dir, PRE_RESTORE_DIR_PREFIX) if options.enrolled else (),
             damaged_logs=self._paths_in(raft, DAMAGED_PREFIX) if has_raft and options.server else (),

@@ -3,10 +3,12 @@
 import asyncio
 import errno
 import math
+import sys
 
 import pytest
 
 from pyconsul_agent.env.base import NoHost, open_stream
+from pyconsul_agent.env.download import REFUSED_PACKAGE_FILE
 from pyconsul_agent.errors import ConfigError, RPCError
 from pyconsul_agent.ops.cluster.enrollment.machine.exchange import EnrollmentClient
 from pyconsul_agent.ops.monitoring.findings.disk_probe import PROBE_BYTES_MAX, PROBE_FILE
@@ -320,6 +322,19 @@ def test_event_loop_lag_raises_warning_only_when_repeated():
             idle.client.process.stall(2.5)
             await asyncio.sleep(4)
         await idle.found("event-loop-late", "warning", idle.client)
+        await idle.until_well()
+
+    run(scenario, servers=1)
+
+
+@pytest.mark.gate
+def test_refused_upgrade_of_the_package_is_a_warning_until_it_is_repeated():
+    async def scenario(idle):
+        files, path = SimFiles(idle.client.host.disk), f"{sys.prefix}/{REFUSED_PACKAGE_FILE}"
+        files.make_dirs(sys.prefix)
+        files.write_atomic(path, b"")
+        await idle.found("upgrade-unfinished", "warning", idle.client)
+        files.remove(path)
         await idle.until_well()
 
     run(scenario, servers=1)
