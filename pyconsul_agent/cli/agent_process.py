@@ -70,6 +70,17 @@ def real_parent(path: str) -> str:
     return os.path.join(os.path.realpath(os.path.dirname(path)), os.path.basename(path))
 
 
+def unit_of(process: Path) -> str:
+    """Return the service that contains the process with this directory in /proc, or "". Raises OSError."""
+    match = re.search(_UNIT_PATTERN, (process / "cgroup").read_text())
+    return match[1] if match else ""
+
+
+def read_status(process: Path) -> dict[str, str]:
+    """Return the fields of a process's `status` file. Raises OSError."""
+    return dict(line.split(":", 1) for line in (process / "status").read_text(errors="replace").splitlines())
+
+
 def _read(process: Path) -> AgentProcess | None:
     words = os.fsdecode((process / "cmdline").read_bytes()).split("\0")[:-1]
     if "agent" not in words[1:5]:
@@ -82,23 +93,19 @@ def _read(process: Path) -> AgentProcess | None:
     names = (program,) if is_ours else (program, executable)
     if not all("consul" in os.path.basename(name) for name in names) or (position > 1 and not is_ours):
         return None
-    unit = re.search(_UNIT_PATTERN, (process / "cgroup").read_text())
-    if (
-        unit is None
-        or unit[1].startswith("user@")
-        or os.readlink(process / "ns/pid") != os.readlink(PROC / "self/ns/pid")
-    ):
+    unit = unit_of(process)
+    if not unit or unit.startswith("user@") or os.readlink(process / "ns/pid") != os.readlink(PROC / "self/ns/pid"):
         return None
     variables = os.fsdecode((process / "environ").read_bytes()).split("\0")[:-1]
     environ = dict(variable.partition("=")[::2] for variable in variables)
     working_dir = os.readlink(process / "cwd")
     path = os.path.join(working_dir, program) if "/" in program else shutil.which(program, path=environ.get("PATH"))
-    status = dict(line.split(":", 1) for line in (process / "status").read_text(errors="replace").splitlines())
+    status = read_status(process)
     uid = int(status["Uid"].split()[0])
     file_capabilities = int(status["CapEff"], 16) & ~int(status["CapAmb"], 16) if uid else 0
     return AgentProcess(
         pid=int(process.name),
-        unit=unit[1],
+        unit=unit,
         is_ours=is_ours,
         program=real_parent(path or executable),
         flags=tuple(words[position + 1 :]),

@@ -33,7 +33,7 @@ PROTECTED_DIRS = (Path("/etc/dnf/protected.d"), Path("/etc/yum/protected.d"))
 
 def keep_program(machine: switched.Machine) -> None:
     """Give Consul's program a second name, and guard its package. It can be repeated. Raises Failure and OSError."""
-    if not os.path.lexists(machine.kept_program) and switched.launched_release() is None:
+    if not os.path.lexists(machine.kept_program) and not switched.LAUNCHER.exists():
         os.link(machine.program, machine.kept_program, follow_symlinks=False)
     guard_package(machine.program)
 

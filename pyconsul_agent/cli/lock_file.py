@@ -53,7 +53,7 @@ def _read_from_tar(source: Path) -> bytes | None:
 
 
 def describe_departures(
-    locked: Mapping[str, str], installed: Mapping[str, str], active: Mapping[str, str]
+    locked: Mapping[str, str], installed: Mapping[str, str], active: Mapping[str, str], advice: str
 ) -> Iterator[str]:
     """Yield a line for each locked package that has another version, or a lower one than in the active release."""
     for name, locked_version in sorted(locked.items()):
@@ -61,7 +61,7 @@ def describe_departures(
         if version != locked_version:
             yield f"An added package has changed {name} from the locked version {locked_version} to {version}."
         if name in active and _release_numbers(version) < _release_numbers(active[name]):
-            yield f"This downgrades {name} from {active[name]} to {version}; {UNPINNED_ADVICE}."
+            yield f"This downgrades {name} from {active[name]} to {version}; {advice}."
 
 
 def _release_numbers(version: str) -> tuple[int, ...]:

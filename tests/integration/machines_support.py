@@ -1,6 +1,6 @@
 """Machines with a real systemd: Debian 12 under `systemd-nspawn`, on a bridge that leads nowhere else.
 
-Each has Debian's Python in /usr/bin, and the one that this checkout needs in /usr/local/bin.
+Most have Debian's Python in /usr/bin, and the one that this checkout needs in /usr/local/bin.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ INTERPRETER = f"/usr/local/python/bin/python{VERSION}"
 """The file that /usr/local/bin/python3 leads to."""
 SITE = f"/opt/pyconsul/lib/python{VERSION}/site-packages"
 CHECKOUT = "/srv/checkout"
+DOWNLOADS = "/srv/downloads"
 EXAMPLE_REQUIREMENTS = ROOT / "examples/frameworks/requirements.txt"
 LOCK_FILE = ROOT / "requirements/runtime.txt"
 PIP = (sys.executable, "-m", "pip")
@@ -103,10 +104,41 @@ def _make_bare_image(folder: Path) -> None:
     _prepare_root(root, "-r", EXAMPLE_REQUIREMENTS, *extras["pytest"])
     for name in ("/etc/hosts", "/etc/resolv.conf"):
         shutil.copy(name, root / "etc")
-    apt = ("chroot", root, "env", "DEBIAN_FRONTEND=noninteractive", "SYSTEMD_OFFLINE=1", "TMPDIR=/tmp", "apt-get", "-y")
-    call(*apt, "update")
-    call(*apt, "install", "--no-install-recommends", "openssh-server", "rsync")
-    call(*apt, "install", "--download-only", "curl", "redis-server")
+    _apt(root, "update")
+    _apt(root, "install", "--no-install-recommends", "openssh-server", "rsync")
+    _apt(root, "install", "--download-only", "curl", "redis-server")
+
+
+def _make_image_without_python(folder: Path) -> None:
+    root = folder / "root"
+    call("cp", "-aT", ensure_installed("debian12", (Path(__file__),), _make_debian) / "root", root)
+    for name in ("/etc/hosts", "/etc/resolv.conf"):
+        shutil.copy(name, root / "etc")
+    _apt(root, "update")
+    _apt(root, "install", "--no-install-recommends", "curl", "libcap2-bin")
+    _apt(root, "purge", "python3*")
+    _apt(root, "install", "--download-only", "--no-install-recommends", "cron", "needrestart", "supervisor")
+    _run_in(root, "SYSTEMD_OFFLINE=1 systemctl enable systemd-networkd && : > /etc/machine-id")
+
+
+def _apt(root: Path, *arguments: str) -> None:
+    environ = ("DEBIAN_FRONTEND=noninteractive", "SYSTEMD_OFFLINE=1", "TMPDIR=/tmp")
+    call("chroot", root, "env", *environ, "apt-get", "-y", *arguments)
+
+
+def _make_downloads(folder: Path) -> None:
+    """Build this checkout into `first`, and with the next package revision into `next`."""
+    checkout = _copy_checkout(folder / "checkout")
+    for name, revision in (("first", 1), ("next", 2)):
+        (checkout / "packaging/revision").write_text(f"{revision}\n")
+        call("env", "SOURCE_DATE_EPOCH=1800000000", checkout / "scripts/package", folder / name)
+
+
+def build_downloads() -> Path:
+    """Return the directory with two builds of this checkout, in `first` and `next`. Raises Missing."""
+    parts = ("pyconsul_agent", "packaging", "requirements")
+    sources = (path for part in parts for path in (ROOT / part).rglob("*") if path.is_file() and path.suffix != ".pyc")
+    return ensure_installed("downloads", (ROOT / "scripts/package", *sorted(sources)), _make_downloads)
 
 
 def _nspawn(image: Path) -> list[str]:
@@ -209,8 +241,9 @@ class Machine:
 def _copy_checkout(target: Path) -> Path:
     """Copy what an installation needs, so that edits during the test have no effect."""
     target.mkdir()
-    parts = ("pyconsul_agent", "scripts", "examples", "requirements", "pyproject.toml", "README.md", "LICENSE")
-    subprocess.run(["cp", "-a", *(ROOT / part for part in parts), target], check=True)
+    parts = ("pyconsul_agent", "scripts", "examples", "requirements", "packaging")
+    files = ("pyproject.toml", "README.md", "LICENSE", ".python-version")
+    subprocess.run(["cp", "-a", *(ROOT / part for part in (*parts, *files)), target], check=True)
     # Tests that run under `umask 077` leave private bytecode files, which `install` cannot fix on a read-only mount.
     subprocess.run(["chmod", "-R", "a+rX", target], check=True)
     return target
@@ -227,13 +260,15 @@ def create_machines(
     *,
     is_released: bool = False,
     is_bare: bool = False,
+    has_python: bool = True,
     has_data_disk: bool = True,
     boot_count: int | None = None,
 ) -> Iterator[list[Machine]]:
     """Make machines, and boot the first `boot_count`, or all. Raises Missing.
 
     /opt/pyconsul has this checkout's package. With `is_released` it has the previous release, and the checkout
-    is in CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed.
+    is in CHECKOUT. With `is_bare` the checkout is there too, and pyconsul is not installed. A machine without Python
+    has only the result of `build_downloads`, in DOWNLOADS.
     """
     for name in ("debootstrap", "micromamba", "nsenter", "ip", "pgrep"):
         program(name)
@@ -241,7 +276,9 @@ def create_machines(
         raise Missing("containers need root and a network namespace")
     recipe = (Path(__file__), ADD_PYTHON, VERSION_FILE, ROOT / "tests/support/releases.py")
     sources = (*recipe, ROOT / "pyproject.toml", LOCK_FILE)
-    if is_bare:
+    if not has_python:
+        image = ensure_installed("without-python", recipe, _make_image_without_python) / "root"
+    elif is_bare:
         image = ensure_installed("bare", (*sources, EXAMPLE_REQUIREMENTS), _make_bare_image) / "root"
     elif is_released:
         image = ensure_installed("released", sources, _make_released_image) / "root"
@@ -251,7 +288,9 @@ def create_machines(
         subprocess.run(["ip", "link", "add", BRIDGE, "up", "type", "bridge"], check=True)
         stack.callback(subprocess.run, ["ip", "link", "delete", BRIDGE], check=True)
         checkout = _copy_checkout(Path(folder, "checkout"))
-        if is_released or is_bare:
+        if not has_python:
+            mount = f"{build_downloads()}:{DOWNLOADS}"
+        elif is_released or is_bare:
             mount = f"{checkout}:{CHECKOUT}"
         else:
             mount = f"{checkout}/pyconsul_agent:{SITE}/pyconsul_agent"

@@ -162,7 +162,7 @@ def test_package_is_removed_only_by_the_steps_of_the_guide(machine):
     machine.ok("dpkg -i /srv/consul.deb && ! dpkg --purge consul && ! apt-get -y purge consul")
     (steps,) = re.findall(r"```sh\n(sudo cp .*?)```", GUIDE, re.DOTALL)
     machine.ok(f"set -e\n{steps}", "y\n")
-    assert main_pid(machine) == pid and "installed" not in machine.ok("dpkg-query -W -f '${db:Status-Status}' consul")
+    assert main_pid(machine) == pid and machine.run("dpkg --status consul").returncode  # nothing is left to purge
     machine.power_off()
     machine.boot()
     until_leading(machine)

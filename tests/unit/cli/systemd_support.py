@@ -6,7 +6,7 @@ import pwd
 import stat
 from types import SimpleNamespace
 
-from pyconsul_agent.cli import agent_process, releases, switched, systemd, unit_order
+from pyconsul_agent.cli import agent_process, consul_unit, releases, switched, systemd, unit_order
 from pyconsul_agent.cli.commands import (
     install,
     install_command,  # noqa: F401 - its help text must get the real paths, before a test replaces them
@@ -64,6 +64,7 @@ def fake_system(tmp_path, monkeypatch):
         install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
         systemd: ("UNIT_FILE", "CONSUL_DROP_IN"),
         switched: ("RECORD_FILE", "LAUNCHER"),
+        consul_unit: ("NEEDRESTART_FILE",),
         agent_process: ("PROC",),
         releases: ("INSTALL_DIR", "COMMAND_PATH"),
     }

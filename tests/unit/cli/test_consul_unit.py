@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.cli import agent_process, consul_package, consul_unit, switched, systemd
+from pyconsul_agent.cli import agent_process, consul_package, consul_unit, releases, switched, systemd
 from pyconsul_agent.cli.commands.install_in_unit import access_advice
 from pyconsul_agent.cli.commands.install_switch import missing_voters_obstacle
 from pyconsul_agent.config.options import Options, Ports
@@ -126,8 +126,8 @@ def test_drop_in_escapes_the_path(machine):
 
 @pytest.mark.parametrize("is_link", [False, True])
 def test_program_comes_back_as_it_was_although_each_step_is_repeated(machine, tmp_path, is_link):
-    program, release = tmp_path / "consul", tmp_path / "release"
-    release.mkdir()
+    program, release = tmp_path / "consul", releases.RELEASES_DIR / "1"
+    release.mkdir(parents=True)
     if is_link:
         program.symlink_to(program.rename(tmp_path / "consul-1.16.4").name)
     for _ in range(2):
@@ -228,3 +228,36 @@ def test_drop_in_leaves_no_directory_behind_although_its_first_write_was_killed(
     switched.write_file(path, "[Service]\n")
     consul_unit.remove_drop_in(path)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("text", [b"#!/home/consul/libexec/consul -P\n", b"\xff" * 10_000, b""])
+def test_no_path_is_taken_from_a_changed_launcher(machine, text):
+    (release := releases.RELEASES_DIR / "1").mkdir(parents=True)
+    releases.COMMAND_PATH.symlink_to(release / "bin/pyconsul")
+    switched.write_launchers(machine, release)
+    switched.LAUNCHER.write_bytes(text)
+    assert switched.launched_release() == release
+
+
+def test_units_that_stop_with_the_agent_start_again_although_the_command_is_repeated(system, monkeypatch):
+    active = {"ActiveState": "active", "CanStart": "yes"}
+    units = {
+        "consul.service": active
+        | {"BoundBy": "sidecar.service off.service job.service", "RequiredBy": "vault.service"},
+        "sidecar.service": active | {"RequiredBy": "app.service consul.service"},
+        "app.service": active,
+        "job.service": active | {"CanStart": "no"},
+        "off.service": active | {"ActiveState": "inactive"},
+    }
+    commands = []
+    monkeypatch.setattr(systemd, "run_program", lambda *words: commands.append(words))
+    monkeypatch.setattr(
+        systemd,
+        "show_units",
+        lambda names, wanted: [{name: value for name, value in units[names[0]].items() if name in wanted}],
+    )
+    consul_unit.hold("consul.service")
+    units["sidecar.service"]["ActiveState"] = "inactive"
+    consul_unit.hold("consul.service")
+    consul_unit.start("consul.service")
+    assert commands[-1] == ("systemctl", "start", "--no-block", "app.service", "sidecar.service")

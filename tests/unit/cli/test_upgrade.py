@@ -7,6 +7,7 @@ import signal
 import subprocess
 import sys
 import zipfile
+from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -14,7 +15,7 @@ import pytest
 
 from pyconsul_agent.capabilities import OLDEST_RELEASE
 from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_switch, upgrade
+from pyconsul_agent.cli.commands import install, install_switch, install_turn, upgrade
 from pyconsul_agent.cli.failures import Failure
 from tests.support.processes import ROOT
 from tests.unit.cli.systemd_support import command, enroll, fake_system
@@ -259,18 +260,22 @@ def test_server_may_stop_if_others_have_quorum(health, may_stop):
 
 def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
     enroll("server")
-    health, requests = ["Lhu"], []
+    health, requests, turns = ["Lhu"], [], []
     api = SimpleNamespace(
         reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": make_servers(health[0])}).encode()),
         json=requests.append,
     )
     monkeypatch.setattr(install_switch, "operator_client", lambda *_: api)
+    monkeypatch.setattr(install_turn, "own_turn", lambda *_: nullcontext(turns.append(health[0])))
     assert "unhealthy: n3. -force" in command("upgrade", "-wait=0s", "2")[2]
     assert (active(), requests) == ("1", [])
     assert command("upgrade", "-force", "2")[0] == 0
     health[0] = "hLh"
     assert command("upgrade", "3")[0] == 0
     assert [request.path.rpartition("/")[2] for request in requests] == ["transfer-leader"]
+    for health[0], version in (("hL", "4"), ("nLhh", "2")):
+        assert command("upgrade", version)[0] == 0
+    assert turns == ["hLh"]  # none with -force, with two voters, or without a vote
 
 
 def test_command_runs_from_checkout_without_dependencies():

@@ -1,0 +1,236 @@
+"""A download's `upgrade` and `install -as-consul`. tests/integration/test_download.py has the real ones."""
+
+import os
+import pwd
+import shutil
+import stat
+import subprocess
+import sys
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from pyconsul_agent.cli import consul_unit, download_copy, releases, switched, systemd
+from pyconsul_agent.cli.commands import install, install_as_consul, install_in_unit, upgrade
+from pyconsul_agent.env import package_files
+from pyconsul_agent.env.download import BUILD_FILE, REFUSED_PACKAGE_FILE
+from tests.unit.cli.systemd_support import command, fake_system
+
+SITE = "lib/python3.15/site-packages"
+
+
+def write(path, text=""):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+
+
+def add_package(environment, name, *requirements, version="1", is_requested=False):
+    info = f"{name}-{version}.dist-info"
+    files = {
+        f"{name}/__init__.py": name,
+        f"{info}/METADATA": "\n".join(
+            [f"Name: {name}", f"Version: {version}", *map("Requires-Dist: {}".format, requirements)]
+        ),
+        **({f"{info}/REQUESTED": ""} if is_requested else {}),
+    }
+    files[f"{info}/RECORD"] = "".join(f"{path},,\n" for path in (*files, f"{info}/RECORD", f"../../../bin/{name}"))
+    for path, text in files.items():
+        write(environment / SITE / path, text)
+
+
+def make_download(path, version):
+    for name in (BUILD_FILE, "pyvenv.cfg", "bin/python3.15", "bin/pyconsul"):
+        write(path / name, version)
+    (path / "bin/python").symlink_to("python3.15")
+    add_package(path, "pyconsul_agent", version=version)
+    return path
+
+
+@pytest.fixture
+def system(tmp_path, monkeypatch):
+    """A machine without pyconsul. `run_from` selects the download that runs the commands."""
+    fake = fake_system(tmp_path, monkeypatch)
+    fake.pip_commands = []
+    fake.run_from = lambda path: monkeypatch.setattr(releases, "own_download", lambda: path)
+    monkeypatch.setattr(releases, "PACKAGE_DIR", releases.INSTALL_DIR / "package")
+    monkeypatch.setattr(releases, "CA_LINK", releases.INSTALL_DIR / "ssl/cert.pem")
+    monkeypatch.setattr(releases, "_run", lambda words, *_: fake.pip_commands.append(words))
+    monkeypatch.setattr(releases, "release_of", lambda *_: (99, 0, 0))
+    monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)  # so that this process moves the service
+    monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.linked_environment()))
+    monkeypatch.setattr(install_in_unit, "own_release", releases.linked_environment)
+    monkeypatch.setattr("os.sync", lambda: None)
+    fake.run_from(make_download(releases.PACKAGE_DIR, "1"))
+    return fake
+
+
+@pytest.fixture
+def installed(system):
+    """The same machine, with the package's release as the command."""
+    assert command("upgrade")[0] == 0
+    system.run_from(releases.linked_environment())
+    return system
+
+
+def test_archive_is_copied_for_root_and_needs_no_pip(system, tmp_path):
+    download = make_download(tmp_path / "a download", "2")
+    (download / "bin/python3.15").chmod(0o6777)
+    (download / "lib").chmod(0o777)
+    system.run_from(download)
+    assert command("upgrade")[0] == 0
+    shutil.rmtree(download)
+    release = releases.linked_environment()
+    assert {stat.S_IMODE(path.stat().st_mode) for path in release.rglob("*")} == {0o644, 0o755}
+    assert releases.COMMAND_PATH.read_text().startswith(f"#!{release}/bin/python -EP\n")
+    assert system.pip_commands == []
+
+
+def test_package_is_linked_and_stays_unchanged(installed):
+    assert (releases.linked_environment() / "bin/python").samefile(releases.PACKAGE_DIR / "bin/python")
+    assert (releases.PACKAGE_DIR / "bin/pyconsul").read_text() == "1"
+
+
+def test_same_download_changes_nothing_unless_the_release_is_damaged(installed, tmp_path):
+    installed.run_from(make_download(tmp_path / "same", "1"))
+    (tmp_path / "same" / SITE / "pyconsul_agent/__init__.pyc").touch()
+    assert command("upgrade")[1].startswith("Nothing to do")
+    write(releases.linked_environment() / SITE / "pyconsul_agent/__init__.py", "pyconsul_agenT")
+    assert command("upgrade")[1].startswith("Installed")
+
+
+def test_added_package_is_copied_with_its_own_dependencies(installed, tmp_path):
+    old = releases.linked_environment()
+    add_package(old, "shop", "Stock_List>=1", "absent; extra == 'x'", is_requested=True)
+    add_package(old, "stock_list", "shop")
+    add_package(old, "obsolete")
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    assert command("upgrade")[0] == 0
+    new = releases.linked_environment()
+    assert {path.parent.name for path in new.glob(f"{SITE}/*/__init__.py")} == {"pyconsul_agent", "shop", "stock_list"}
+    assert (new / SITE / "shop-1.dist-info/REQUESTED").exists() and "shop==1" in installed.pip_commands[0]
+
+
+def test_nothing_is_copied_to_another_python(tmp_path):
+    add_package(tmp_path / "old", "shop")
+    (tmp_path / "old/pyvenv.cfg").touch()
+    (tmp_path / "new/lib/python3.16/site-packages").mkdir(parents=True)
+    packages = releases._read_installed_packages(tmp_path / "old")
+    download_copy.copy_packages(["shop"], packages, tmp_path / "old", tmp_path / "new")
+    assert list((tmp_path / "new").rglob("shop*")) == []
+
+
+def test_warning_about_the_package_ends_only_with_a_choice(installed, tmp_path):
+    assert command("install", "-bind=10.0.0.9")[0] == 0
+    (mark := releases.linked_environment() / REFUSED_PACKAGE_FILE).touch()
+    assert command("upgrade")[1].startswith("Nothing to do") and mark.exists()
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    assert command("upgrade")[0] == 0 and not (releases.linked_environment() / REFUSED_PACKAGE_FILE).exists()
+    assert command("upgrade", "-rollback")[0] == 0 and not mark.exists()
+    mark.touch()
+    installed.run_from(releases.PACKAGE_DIR)  # the running release's package is installed again
+    assert command("upgrade")[1].startswith("Nothing to do") and not mark.exists()
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"),
+    [
+        (("upgrade", "pyconsul_1-1_linux_amd64.tar.gz"), "installs itself"),
+        (("upgrade", "pyconsul_1-1_amd64.deb"), "installs itself"),
+        (("upgrade", "-unpinned"), "needs a source"),
+        (("install", "-init"), "first run"),
+    ],
+)
+def test_wrong_use_of_a_download_is_explained(system, words, cause):
+    code, _, err = command(*words)
+    assert code == 1 and cause in err and not releases.COMMAND_PATH.exists()
+
+
+def test_service_is_not_left_behind_without_a_running_systemd(installed, tmp_path, monkeypatch):
+    assert command("install", "-bind=10.0.0.9")[0] == 0
+    monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "missing")
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    assert "only a running systemd" in command("upgrade")[2]
+    assert releases.linked_environment().name == "1"
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(
+    ("program", "has_path"), [(package_files.PYTHON_WORKER, True), (package_files.S3_PROGRAM, False)]
+)
+def test_only_python_checks_of_a_download_use_pythonpath(tmp_path, monkeypatch, program, has_path):
+    monkeypatch.setattr(sys, "prefix", str(make_download(tmp_path, "1")))
+    monkeypatch.setattr(package_files, "read_text", lambda _: "import sys; print(sys.path)")
+    environ = os.environ | {"PYTHONHOME": "/other/python", "PYTHONPATH": "/checks"}
+    output = subprocess.check_output(package_files.program_command(program), env=environ, text=True)
+    assert ("/checks" in output) == has_path
+
+
+# --- install -as-consul --------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def machine(installed, tmp_path, monkeypatch):
+    """The record that `-as-consul` would write."""
+    record = switched.Machine(
+        **vars(install_as_consul.MACHINE) | {"program": f"{tmp_path}/consul", "data_dir": f"{tmp_path}/data"}
+    )
+    monkeypatch.setattr(install_as_consul, "MACHINE", record)
+    monkeypatch.setattr(install_as_consul, "UNIT_FILE", tmp_path / "consul.service")
+    monkeypatch.setattr(install_as_consul, "CONFIG_DIR", tmp_path / "consul.d")
+    monkeypatch.setattr(install_as_consul, "OTHER_PROGRAM", tmp_path / "local/consul")
+    monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_uid=os.getuid(), pw_gid=os.getgid()))
+    return record
+
+
+def test_provided_unit_starts_nothing_and_its_removal_keeps_the_data(installed, machine, tmp_path):
+    assert [command("install", "-as-consul")[0] for _ in range(2)] == [0, 0]
+    assert switched.read() == machine and installed.starts == []
+    assert "KillMode" not in consul_unit.drop_in_path(machine.unit).read_text()  # it would leave a wrapper's agent
+    assert command("install", "-remove")[0] == 0
+    assert not any(map(os.path.lexists, (machine.program, install_as_consul.UNIT_FILE, switched.RECORD_FILE)))
+    assert (tmp_path / "consul.d/consul.hcl").exists() and (tmp_path / "data").is_dir()
+
+
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        ("consul", "Consul"),
+        ("local/consul", "Consul"),
+        ("consul.service", "ExecStart=/srv/consul agent"),
+        ("data/raft/wal/wal-meta.db", ""),
+    ],
+)
+def test_machine_with_consul_is_left_alone(machine, tmp_path, path, text):
+    write(tmp_path / path, text)
+    before = set(tmp_path.rglob("*"))
+    code, _, err = command("install", "-as-consul")
+    assert code == 1 and "install -from-consul" in err and set(tmp_path.rglob("*")) == before
+
+
+def test_earlier_unit_and_configuration_of_a_role_are_kept(machine, tmp_path):
+    write(tmp_path / "consul.service", text := f"ExecStart={machine.program} agent")
+    write(tmp_path / "consul.d/config.json", '{"data_dir": "/var/consul"}')
+    assert command("install", "-as-consul")[0] == 0
+    assert (tmp_path / "consul.service").read_text() == text and not (tmp_path / "consul.d/consul.hcl").exists()
+
+
+@pytest.mark.parametrize("use", ["none", "running", "role"])
+def test_new_service_replaces_only_an_unused_unit(installed, machine, use):
+    command("install", "-as-consul")
+    installed.state = "active running" if use == "running" else installed.state
+    if use == "role":
+        write(systemd.UNIT_FILE.with_name(machine.unit), f"ExecStart={machine.program} agent")
+    is_installed = command("install", "-bind=10.0.0.9")[0] == 0
+    assert is_installed == systemd.UNIT_FILE.exists() == (switched.read() is None) == (use == "none")
+    assert Path(machine.program).exists()
+    assert (command("install", "-as-consul")[0] == 0) != is_installed
+
+
+def test_upgrade_while_an_image_is_built_moves_the_launcher(installed, machine, tmp_path, monkeypatch):
+    monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path / "missing")
+    monkeypatch.setattr(systemd, "show_units", lambda *_: pytest.fail("systemd was asked"))
+    assert command("install", "-as-consul")[0] == 0
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    assert command("upgrade")[0] == 0
+    assert Path(machine.program).read_text().startswith(f"#!{releases.RELEASES_DIR}/2/libexec/consul -EP\n")
