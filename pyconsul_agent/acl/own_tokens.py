@@ -105,6 +105,11 @@ class OwnTokens:
         return self._secret("dns") or self.default
 
     @property
+    def has_own_dns_token(self) -> bool:
+        """Whether DNS queries use another secret than the one from enrollment."""
+        return self.dns != self._fallback_secrets.get("dns")
+
+    @property
     def registration(self) -> str:
         """The secret for registering the services and checks in the configuration."""
         return self._secret("registration") or self.default

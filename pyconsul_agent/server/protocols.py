@@ -11,9 +11,11 @@ from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.runtime.rpc.requests import RequestDispatcher
 from pyconsul_agent.structs.member import Member
 from pyconsul_agent.structs.methods import Method
-from pyconsul_agent.structs.observations import Lifetime
+from pyconsul_agent.structs.observations import Lifetime, TokenDamage
 from pyconsul_agent.structs.raft import Configuration
+from pyconsul_agent.structs.slices import Steps
 from pyconsul_agent.tls.contexts import AgentTLS
+lazy from pyconsul_agent.structs.acl import ACLPolicy, ACLRole, ACLToken
 
 type Read[ReplyT] = Coroutine[Any, Any, ReplyT]
 """The return type of a method that passes on a coroutine without awaiting it, which saves a frame per blocked read."""
@@ -150,8 +152,27 @@ class HTTPCall(Protocol):
         """Send the request, and return the response's status and body. Raises NetError."""
 
 
+type ACLRow = ACLToken | ACLPolicy | ACLRole
+type ACLWriteCheck = Callable[[ACLRow, ACLRow | None], None]
+"""Raises RPCError unless a stored row may be replaced by the second one, or without that, be deleted."""
+
+
+class EnrollmentTokenGuard(Protocol):
+    """The interface through which a server protects enrollment's ACL tokens."""
+
+    def check_write(self, stored: ACLRow, edited: ACLRow | None) -> None:
+        """Raise RPCError if replacing or deleting this row would break one of the tokens."""
+
+    def find_damage(self) -> Steps[TokenDamage]:
+        """Return what the stored tokens lack."""
+
+
 class ServerEnrollment(Protocol):
     """The interface through which a server uses enrollment."""
+
+    @property
+    def token_guard(self) -> EnrollmentTokenGuard:
+        """The guard of enrollment's ACL tokens."""
 
     def endpoints(self) -> list[Endpoint]:
         """Return the RPC endpoints for enrollment."""

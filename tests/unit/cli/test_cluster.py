@@ -280,6 +280,12 @@ def test_server_removal_lists_peerings_to_renew(run):
     )
 
 
+def test_server_removal_names_the_dns_links_that_grant_too_much(run):
+    in_progress = make_progress(2, "shut", "") | {"ExcessDNSLinks": ['policy "all"', 'role "ops"']}
+    out = run("remove", ["c"], in_progress, make_progress(6, "", ""))[1]
+    assert 'These grant more than DNS needs: policy "all", role "ops". ' in out
+
+
 def test_removal_reports_revoked_join_token(run):
     out = run("remove", ["c"], make_progress(2, "shut", "") | {"RevokedTokens": ["abc"]}, make_progress(6, "", ""))[1]
     assert out.startswith("Join tokens known to the removed machine were revoked: abc. ")

@@ -330,6 +330,8 @@ def test_dns_check_looks_up_own_node():
             dns_fault(observations)
             == f"but its DNS server at {consul.dns} cannot resolve its name: NXDOMAIN for other.node.consul"
         )
+        assert dns_fault(replace(observations, is_enrolled=True)) is None
+        assert "not valid in DNS" in dns_fault(replace(observations, name="x" * 64, is_enrolled=True))
         assert dns_fault(replace(observations, name="x" * 64)).endswith(
             f": a name that is not valid in DNS for {'x' * 64}.node.consul"
         )

@@ -211,7 +211,7 @@ class Server:
         monkeypatch.setattr(methods, "BlockingQueries", lambda *parts, **options: self.probe)
         duty = AsyncMock()
         monkeypatch.setattr(methods, "ConnectSwitch", lambda *parts: MagicMock(ca=lambda: duty))
-        access = build_access_control(core, MagicMock(), MagicMock(), ACLSettings())
+        access = build_access_control(core, MagicMock(), MagicMock(), ACLSettings(), MagicMock())
         access.tokens.resolve = AsyncMock(return_value=ResolvedToken(MANAGE_ALL))
         built = methods.build_endpoints(core, *[MagicMock() for _ in range(6)], access)
         self.endpoints = {endpoint.method.name: endpoint for endpoint in built.endpoints}

@@ -1,4 +1,4 @@
-"""The web interface's routes on enrolled agents, for one-time login codes and machine certificates."""
+"""The web interface's routes on enrolled agents, for login codes, machine certificates and previews of edits."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from hashlib import sha256
 from pyconsul_agent.acl.access import ANYONE, needs
 from pyconsul_agent.agent.delegate import RPCCaller
 from pyconsul_agent.env.derived_tokens import link_accessor_id
-from pyconsul_agent.errors import NoLeader
-from pyconsul_agent.interfaces.http.handlers import ServerHandlers
+from pyconsul_agent.errors import NoLeader, UnknownMethod
+from pyconsul_agent.interfaces.http.handlers import ServerHandlers, decode_body
 from pyconsul_agent.interfaces.http.params import Defaults, request_token
 from pyconsul_agent.interfaces.http.server.message import HTTPError, Request, Response
-from pyconsul_agent.interfaces.http.server.routes import Route
+from pyconsul_agent.interfaces.http.server.routes import Route, checked_by_servers
 from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.acl import ACLToken, ACLTokenPolicyLink
@@ -20,6 +20,7 @@ from pyconsul_agent.structs.acl_builtin import MANAGEMENT_POLICY
 from pyconsul_agent.structs.acl_methods import TOKEN_SET
 from pyconsul_agent.structs.acl_requests import ACLTokenSetRequest
 from pyconsul_agent.structs.base import Duration
+from pyconsul_agent.structs.enrollment import PREVIEW_DNS, ACLEdit
 
 PREFIX = "/v1/internal/ui/"
 CODE_TTL_S = 300
@@ -34,7 +35,7 @@ LOGIN_TOKEN = ACLToken(
 
 
 class EnrolledUI(ServerHandlers):
-    """Issues and redeems login codes, and lists the machines' certificates.
+    """Issues and redeems login codes, lists the machines' certificates, and previews ACL edits.
 
     A code exists only in this agent's memory, and grants no more than the token that requested it.
     """
@@ -57,6 +58,7 @@ class EnrolledUI(ServerHandlers):
     def routes(self) -> list[Route]:
         return [
             Route(f"{PREFIX}certificates", (("GET", self.certificates),), needs("acl:write")),
+            Route(f"{PREFIX}dns-preview", (("POST", self.preview_dns),), checked_by_servers("acl:write")),
             Route(f"{PREFIX}login-code", (("POST", self.create_login_code),), needs("acl:write")),
             Route(f"{PREFIX}login", (("POST", self.login),), ANYONE, body_bytes_max=CODE_BYTES_MAX, decodes_body=False),
         ]
@@ -64,6 +66,14 @@ class EnrolledUI(ServerHandlers):
     async def certificates(self, request: Request) -> Response:
         """On an enrolled agent: list when each responding machine's certificate expires, in Unix seconds."""
         return self._json(await self._certificate_expiries(), request)
+
+    async def preview_dns(self, request: Request) -> Response:
+        """On an enrolled agent: say whether an edit of the ACL object `ID` would hide all names from DNS."""
+        edit = replace(decode_body(request, ACLEdit), token=request_token(request, self._defaults))
+        try:
+            return self._json(await self._caller.call(PREVIEW_DNS, edit), request)
+        except UnknownMethod:
+            raise HTTPError(501, "the leader runs an older release, which cannot preview an edit") from None
 
     async def create_login_code(self, request: Request) -> Response:
         """On an enrolled agent: create a `Code` for one login at this agent, valid for `TTL` seconds."""

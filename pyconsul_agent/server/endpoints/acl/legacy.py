@@ -58,6 +58,8 @@ class LegacyACLs(ACLService):
                 raise PermissionDenied("Permission denied: Cannot delete anonymous token")
         else:
             raise RPCError("Invalid ACL Operation")
+        stored_token = self._store.tables.acl_tokens.get(exact_key(row.id))
+        self._require_allowed(stored_token, acl.from_legacy_token(row) if request.op == SET else None)
         await propose(self._proposer, CommandType.ACL, replace(request, acl=row))
         return row.id
 

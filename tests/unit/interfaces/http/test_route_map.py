@@ -11,7 +11,7 @@ EXTENSION_ROUTES = {
     "/v1/changes/rollback",
     "/v1/health/external",
 }
-EXTENSION_ROUTES |= {"/v1/kv-expiry/", "/v1/changes/kept"}
+EXTENSION_ROUTES |= {"/v1/kv-expiry/", "/v1/changes/kept", "/v1/internal/ui/dns-preview"}
 EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("health-summary", "agent-history", "leader-history")}
 EXTENSION_ROUTES |= {f"/v1/internal/ui/{name}" for name in ("certificates", "login-code", "login", "notifications")}
 EXTENSION_ROUTES |= {f"/v1/operator/enrollment/{name}" for name in ("credentials", "machines", "rotation", "tokens")}

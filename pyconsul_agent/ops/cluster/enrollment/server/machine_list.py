@@ -61,8 +61,8 @@ class MachineList:
 
     @property
     def is_complete(self) -> bool:
-        """Whether the enrollment rows and tokens are as this server's last complete update left them."""
-        return self._reconciled_version == self._rows.version and self._tokens.are_intact()
+        """Whether the enrollment rows are as this server's last complete update left them."""
+        return self._reconciled_version == self._rows.version
 
     @asynccontextmanager
     async def lock_for_change(self) -> AsyncIterator[Trust]:
