@@ -193,11 +193,41 @@ browse("a slow link shows progress, and its failure is explained", async (page) 
   assert.equal(await page.getByText("Waiting for the cluster").count(), 0);
 });
 
-browse("the policy for DNS says that enrollment maintains it", async (page) => {
+browse("the policy for DNS says that enrollment needs it", async (page) => {
   await followLink(page);
   await visit(page, "acls/policies", enrolled);
   await page.getByRole("link", { name: "enrollment-dns" }).click();
-  await page.getByText("Enrollment maintains this policy.").waitFor();
+  await page.getByText("Enrollment needs this policy for DNS.").waitFor();
   await button(page, "Save").waitFor();
   assert.equal(await button(page, "Delete").count(), 0);
+});
+
+browse("the page asks before an edit hides every name from DNS, and the overview then shows it", async (page) => {
+  const headers = { "X-Consul-Token": await followLink(page) };
+  const path = `${enrolled}/v1/acl/policy/name/enrollment-dns`;
+  const stored = async () => (await fetch(path, { headers })).json();
+  const policy = await stored();
+  const edit = async (rules) => {
+    await page.getByLabel("Rules").fill(rules);
+    await button(page, "Save").click();
+  };
+  await visit(page, `acls/policies/${policy.ID}`, enrolled);
+  await edit(policy.Rules.replaceAll("read", "deny"));
+  await page.getByText("Enrollment needs the DNS token, and this write would leave it without").waitFor();
+
+  const hiding = policy.Rules.replaceAll('""', '"*"');
+  await edit(hiding);
+  await button(page.getByRole("dialog", { name: "Hide every node from DNS?" }), "Cancel").click();
+  await page.getByText("Nothing was changed").waitFor();
+  assert.equal((await stored()).Rules, policy.Rules);
+
+  await edit(hiding);
+  await button(page, "Hide every node").click();
+  await until(async () => (await stored()).Rules === hiding, "the edit is stored");
+  await visit(page, "overview", enrolled);
+  await page.getByText("DNS answers for no node").first().waitFor();
+
+  await visit(page, `acls/policies/${policy.ID}`, enrolled);
+  await edit(policy.Rules);
+  await until(async () => (await stored()).Rules === policy.Rules, "the correction needs no question");
 });

@@ -4,7 +4,7 @@ import { Refusal, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { forget, read, store } from "../model/access.js";
+import { forget, hiddenFromDNS, read, store } from "../model/access.js";
 import { pageDraft } from "../model/draft.js";
 import { may } from "../model/rights.js";
 import { confirmed } from "./dialog.js";
@@ -30,6 +30,7 @@ export function accessEditor(page, kind, start, query = "") {
   const editor = {
     noun: kind,
     async send(value) {
+      if (id) await confirmEffectOnDNS(kind, id, value);
       const stored = await (kind === "token" && !id ? createToken(value) : store(kind, id, value));
       refresh(`/v1/acl/${PLURAL[kind]}`);
       if (!id) go(to("acls", PLURAL[kind], stored.AccessorID ?? stored.ID));
@@ -38,6 +39,30 @@ export function accessEditor(page, kind, start, query = "") {
   if (id) editor.read = (value) => read(kind, id, value.Local);
   else editor.start = start;
   return { id, source, draft: pageDraft(`${kind}/${id}`, editor, page.redraw) };
+}
+
+/**
+ * Asks before an edit or deletion hides everything from DNS, and throws if the person does not agree.
+ * @param {Kind} kind @param {string} id @param {object} [value]
+ */
+async function confirmEffectOnDNS(kind, id, value) {
+  const hidden = await hiddenFromDNS(kind, id, value);
+  if (!hidden) return;
+  const seen = value && (await read(kind, id));
+  const isSure = await confirmed({
+    title: `Hide every ${hidden} from DNS?`,
+    text: h(
+      "p",
+      null,
+      `After this change, the DNS token may read no registered ${hidden}. `,
+      `Lookups of ${hidden === "node" ? "nodes and services" : "services"} will fail until you change that again.`,
+    ),
+    action: `Hide every ${hidden}`,
+  });
+  if (!isSure) throw new Refusal("refused", `Nothing was changed, because it would hide every ${hidden} from DNS.`);
+  // These writes have no check-and-set, and the question may have been open for a long time.
+  if (seen && (await read(kind, id))?.ModifyIndex !== seen.ModifyIndex)
+    throw new Refusal("refused", "It was just changed by another client, so it was not saved.");
 }
 
 /**
@@ -74,7 +99,8 @@ export function accessForm({ kind, id, name, draft, fields, isFixed }) {
       ),
       action: `Delete the ${kind}`,
     });
-    if (isSure && (await attempt(() => forget(kind, id), `The ${kind} was deleted`))) {
+    const remove = () => confirmEffectOnDNS(kind, id).then(() => forget(kind, id));
+    if (isSure && (await attempt(remove, `The ${kind} was deleted`))) {
       draft.discard();
       refresh(`/v1/acl/${PLURAL[kind]}`);
       go(to("acls", PLURAL[kind]));
