@@ -18,8 +18,10 @@ from pyconsul_agent.errors import ConfigError
 
 with require_extra("settings", "pydantic_settings"):
     from pydantic_settings import BaseSettings, EnvSettingsSource, SettingsError
-from pydantic import AliasChoices, AliasPath, BaseModel, RootModel, ValidationError
+from pydantic import AliasChoices, AliasPath, BaseModel, RootModel
 from pydantic.fields import FieldInfo
+
+from pyconsul_agent.api.settings_errors import Refusals
 
 PROBES_MAX = 256
 """The maximum number of missing keys to probe when checking the token's permissions."""
@@ -41,18 +43,15 @@ class SettingsKeys[S: BaseModel]:
         """
         model: Any = self._model
         try:
-            return self._model(**KVSettingsSource(model, self.folder, entries)())
-        except ValidationError as error:
-            problems = [
-                f"{self.folder}{'/'.join(map(str, detail['loc']))}: {detail['msg']}" for detail in error.errors()
-            ]
-            raise ConfigError(f"invalid settings: {'; '.join(problems)}") from None
+            values = KVSettingsSource(model, self.folder, entries)()
         except SettingsError as error:
-            raise ConfigError(f"invalid settings in {self.folder}: {error}") from None
-        except ConfigError:
-            raise
-        except Exception as error:  # pydantic propagates validator exceptions other than ValueError
-            raise ConfigError(f"invalid settings in {self.folder}: a validator raised {error!r}") from error
+            message = f"invalid settings in {self.folder}: {error}"
+        else:
+            try:
+                return self._model(**values)
+            except Exception as error:  # a validator can raise anything
+                message = Refusals(model, self.folder, entries).describe(error)
+        raise ConfigError(message)  # outside the handlers, so that it does not refer to an error that has the values
 
     def used(self, entries: Sequence[Entry]) -> list[str]:
         """Return the keys that provide a value for a field."""
