@@ -14,6 +14,7 @@ from http import HTTPStatus
 from typing import Any
 
 from pyconsul_agent.api.calls import Call, Query, encode_body, request_target
+from pyconsul_agent.api.embedded_agents import SkippedTime
 from pyconsul_agent.api.endpoints.hidden_results import HiddenResults
 from pyconsul_agent.api.endpoints.peer_reads import NODES, SERVICE_NAMES, peer_reader
 from pyconsul_agent.api.errors import TokenNotFound, error_for_response
@@ -33,6 +34,8 @@ class Caller:
     """
     connection: Connection | None = None
     """The client's addresses and credentials, or None for an embedded agent."""
+    skipped_time: SkippedTime | None = None
+    """The time that an embedded agent has skipped, if this calls one without a connection."""
     retry_release: Callable[[Any], None] | None = None
     """A callback that retries a failed lock release in the background.
 
@@ -177,6 +180,7 @@ class BackgroundThread:
         self._stopped = threading.Event()
         thread_caller = BlockingCaller(caller.transport, self._stopped)
         thread_caller.connection = caller.connection
+        thread_caller.skipped_time = caller.skipped_time
         thread_caller.retry_release = caller.retry_release
 
         def run() -> None:

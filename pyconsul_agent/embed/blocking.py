@@ -103,6 +103,7 @@ class Agent(_BlockingWrapper[agent.Agent]):
     def _wrap(self, async_agent: agent.Agent) -> None:
         super().__init__(async_agent)
         self._caller = BlockingCaller(self)
+        self._caller.skipped_time = async_agent._caller.skipped_time
         self.kv = kv.BlockingKV(self._caller)
         self.kv.awaited = async_agent.kv
 

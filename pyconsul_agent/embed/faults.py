@@ -6,6 +6,7 @@ import random
 from collections import deque
 from typing import Any
 
+from pyconsul_agent.api.embedded_agents import SkippedTime
 from pyconsul_agent.env.base import Env
 from pyconsul_agent.env.embedded.link_faults import Link, Network, PartyNet, SingleLinkNet
 from pyconsul_agent.env.real import new_seed
@@ -18,13 +19,14 @@ HISTORY_MAX = 100
 
 
 class Faults:
-    """The random seed, network and fault history of an agent or cluster."""
+    """The random seed, network, skipped time and fault history of an agent or cluster."""
 
     def __init__(self, seed: int | None = None) -> None:
         if not isinstance(seed, int | None):
             raise TypeError(f"a seed must be a whole number: {seed!r}")
         self.seed = new_seed() if seed is None else seed
         self.network = Network()
+        self.skipped_time = SkippedTime()
         self.history: deque[str] = deque(maxlen=HISTORY_MAX)
 
     def annotate(self, error: BaseException | None) -> None:

@@ -227,6 +227,11 @@ class Instance:
         return int(stats["raft"]["term"]) if stats["consul"].get("leader") == "true" else 0
 
     @property
+    def applied_index(self) -> int:
+        """The last Raft index that this server has applied, or 0 for a client agent."""
+        return int(self._agent.delegate.stats()["raft"]["applied_index"]) if self.options.server else 0
+
+    @property
     def failure(self) -> str | None:
         """The reason the agent failed, or None if it has not failed."""
         return self._agent.failure

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from datetime import timedelta
 from typing import Any
 
 from pyconsul_agent.aio.timeouts import timeout
+from pyconsul_agent.api.embedded_agents import STEP_S
 from pyconsul_agent.config.merge import merge
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.embed.faults import Faults, Machine
@@ -56,6 +57,8 @@ class Member:
         self.place: AgentAddress | None = None
         self.mates: list[str] = []
         """The gossip addresses of all agents in the cluster, including this one."""
+        self.cluster: Sequence[Member] = (self,)
+        """All agents that share the clock, including this one."""
         self.log: deque[str] = deque()
         self.instance: Instance | None = None
         self._stopping_instance: Instance | None = None
@@ -107,6 +110,8 @@ class Member:
         with pause_gc():
             instance = Instance(config, _loop(), self.machine, self.trace, expect=self._expected_servers)
         self.log = instance.log
+        if not any(member.instance and member.options.server for member in self.cluster):
+            self.faults.skipped_time.forget_indexes()
         await instance.start()
         self.instance, self._options = instance, instance.options
         self.config["node_id"] = instance.node_id
@@ -138,7 +143,13 @@ class Member:
         """Fast-forward the clock by `time_s` for all agents on this loop. Raises ConsulError."""
         if JOIN_CONFIG_KEYS & self.config.keys():
             raise ConsulError(f"the clock of {self.name} cannot be changed: it has joined agents outside this process")
-        await _loop().fast_forward(time_s)
+        loop = _loop()
+        end = loop.time() + time_s
+        while (left_s := end - loop.time()) > 0:
+            index = max((member.instance.applied_index for member in self.cluster if member.instance), default=0)
+            skipped_before_s = loop.skipped_s
+            await loop.fast_forward(min(left_s, STEP_S))
+            self.faults.skipped_time.add(index, loop.skipped_s - skipped_before_s)
 
     async def end(self, reason: str) -> None:
         """Stop the agent without notifying its peers. This is idempotent. `reason` appears in later error messages."""

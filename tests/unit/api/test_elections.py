@@ -310,3 +310,38 @@ def test_sigterm_releases_election_key_even_with_slow_job_or_blocked_loop(consul
     assert (done.stdout, done.returncode) == (output, -signal.SIGTERM), done.stderr
     entry = consul.kv.entry(KEY)
     assert (entry.flags, entry.session, consul.client.sessions.all()) == (holds.LOCK_FLAGS, "", [])
+
+
+def _abandon(agent):
+    """Leave the key as a leader does that has crashed. Its session expires after 30 s, and its lock delay is 15 s."""
+    run_blocking(ElectionHold(BlockingCaller(agent), KEY, b"crashed", LockSettings("jobs")).acquire())
+
+
+@pytest.mark.parametrize("over", ["network", "direct calls"])
+@pytest.mark.gate
+def test_advance_ends_the_lock_delay_but_not_early(consul, client, over):
+    _abandon(consul)
+    with (client if over == "network" else consul.client).election("jobs", "b") as candidate:
+        consul.advance("40s")
+        assert not client.kv.entry(KEY).session and not candidate.wait_elected(0.1)
+        consul.advance("7s")
+        assert candidate.wait_elected(3)
+
+
+@pytest.mark.gate
+@pytest.mark.consul_cluster(servers=1, clients=1)
+def test_one_advance_of_a_cluster_covers_the_session_and_the_lock_delay(consul_cluster):
+    _abandon(consul_cluster.leader)
+    consul_cluster.advance("47s")
+    with sync.Consul(consul_cluster.clients[0].url) as client, client.election("jobs", "b") as candidate:
+        assert candidate.wait_elected(3)
+
+
+@pytest.mark.gate
+def test_time_skipped_earlier_or_at_another_agent_shortens_no_lock_delay(consul, client):
+    consul.advance("20s")
+    _abandon(consul)
+    client.sessions.destroy(client.kv.entry(KEY).session)
+    with sync.Agent() as other, client.election("jobs", "b") as candidate:
+        other.advance("20s")
+        assert not candidate.wait_elected(0.1)
