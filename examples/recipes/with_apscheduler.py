@@ -3,10 +3,14 @@
 import os
 import threading
 import time
+from datetime import UTC, datetime
 
 from apscheduler.schedulers.background import BackgroundScheduler
 
 from pyconsul_agent import sync
+
+SCHEDULE_START = datetime(2000, 1, 1, tzinfo=UTC)
+"""Intervals count from this time. By default they would start again with each term, and a long one might never end."""
 
 
 def report(election: sync.Election) -> None:
@@ -28,7 +32,7 @@ class Jobs:
 
     def start(self) -> None:
         self.scheduler = BackgroundScheduler()  # a scheduler cannot be reused after shutdown
-        self.scheduler.add_job(report, "interval", seconds=0.25, args=[self.election])
+        self.scheduler.add_job(report, "interval", seconds=0.25, start_date=SCHEDULE_START, args=[self.election])
         self.scheduler.start()
 
     def stop(self) -> None:
