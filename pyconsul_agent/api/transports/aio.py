@@ -18,6 +18,7 @@ from yarl import URL
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.aio.timeouts import timeout as time_limit
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
+from pyconsul_agent.api.confinement import IS_OWN_CLIENT
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
@@ -187,6 +188,7 @@ class AiohttpTransport:
         self._check_open()
         attempt = _Attempt(delivery)
         reset_token = _CURRENT_ATTEMPT.set(attempt)
+        guard_token = IS_OWN_CLIENT.set(True)
         try:
             timeouts = aiohttp.ClientTimeout(
                 total=delivery.left_s(),
@@ -214,6 +216,7 @@ class AiohttpTransport:
                 attempt.socket.close()
             with suppress(ValueError):  # garbage collection closes abandoned coroutines in another context
                 _CURRENT_ATTEMPT.reset(reset_token)
+                IS_OWN_CLIENT.reset(guard_token)
 
     def _session(self, lane: Lane) -> aiohttp.ClientSession:
         """Return the aiohttp session for a lane. Each lane has its own connections and enforces its own limit."""
@@ -234,5 +237,6 @@ class AiohttpTransport:
         for ticket in self._waiters:
             ticket.set()
         async with AsyncExitStack() as stack:
+            stack.enter_context(IS_OWN_CLIENT.set(True))  # closing a TLS connection writes to it
             for session in self._sessions.values():
                 stack.push_async_callback(session.close)

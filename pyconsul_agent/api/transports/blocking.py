@@ -20,6 +20,7 @@ from typing import Any, Protocol, cast
 from urllib.parse import urlsplit
 
 from pyconsul_agent.api.balancing.seen_changes import SEEN_CHANGES
+from pyconsul_agent.api.confinement import IS_OWN_CLIENT
 from pyconsul_agent.api.connection import Connection
 from pyconsul_agent.api.durations import Duration
 from pyconsul_agent.api.transport import CLOSED, Reply, build_reply, is_quiet, validate_request
@@ -258,11 +259,12 @@ class HTTPTransport:
         self, link: _PooledConnection, method: str, target: str, body: bytes | Readable | None
     ) -> http.client.HTTPResponse:
         if link.sock is None:
-            link.connect()
+            with IS_OWN_CLIENT.set(True):
+                link.connect()
         self._check_open()
         headers = self._connection.headers if link.delivery is None else link.delivery.headers
         # A server may respond and close before it has read the whole body, so still try to read the response.
-        with suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
+        with IS_OWN_CLIENT.set(True), suppress(BrokenPipeError, ConnectionResetError, ssl.SSLEOFError):
             link.request(method, self._prefix + target, body, {name: text.encode() for name, text in headers.items()})
         return link.getresponse()
 

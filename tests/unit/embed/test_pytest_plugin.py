@@ -5,32 +5,13 @@ import re
 import subprocess
 import sys
 import textwrap
-from pathlib import Path
 
 import pytest
 
 from pyconsul_agent import pytest_plugin
 from pyconsul_agent.sync import Agent
-
-ROOT = Path(__file__).resolve().parents[3]
-PLUGIN = ("-p", "pyconsul_agent.pytest_plugin")
-
-
-@pytest.fixture
-def tests(tmp_path):
-    """Run these lines as a test file; the outcome counts, and what was printed."""
-
-    def run(code, *options, plugins=("-p", "pytest_asyncio.plugin")):
-        (tmp_path / "test_it.py").write_text(code)
-        done = subprocess.run(
-            [sys.executable, "-m", "pytest", *PLUGIN, *plugins, "-p", "no:cacheprovider", "-rs", *options],
-            cwd=tmp_path, capture_output=True, text=True, timeout=120,
-            env={**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
-        )  # fmt: skip
-        last = done.stdout.strip().splitlines()[-1]
-        return {word.rstrip("s"): int(n) for n, word in re.findall(r"(\d+) (\w+)", last.split(" in ")[0])}, done.stdout
-
-    return run
+from tests.unit.embed.pytest_runs_support import PLUGIN, ROOT
+from tests.unit.embed.pytest_runs_support import tests as tests
 
 
 @pytest.mark.heavy
@@ -367,8 +348,7 @@ def refused():
     return pytest.raises(ConsulError, match="not the test's agent")
 @pytest.fixture
 def cleanup():
-    with refused():
-        sync.Consul().kv.clear("shop/")
+    sync.Consul().kv.clear("shop/")
     yield
     with refused():
         on_import.kv.clear("shop/")
