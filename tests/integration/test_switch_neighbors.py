@@ -39,7 +39,7 @@ def machine(tmp_path):
     consul_machines.build_package(tmp_path)
     with create_machines(1, has_python=False, has_data_disk=False) as (machine,):
         (tmp_path / "consul.deb").copy_into(machine.root / "srv")
-        machine.ok("dpkg -i /srv/consul.deb && touch /root/management.token")
+        machine.ok("dpkg -i /srv/consul.deb && echo unused > /root/management.token")
         machine.write("/etc/consul.d/site.hcl", CONFIG)
         assert "install -from-consul" in machine.ok(f"dpkg -i {DOWNLOADS}/first/*.deb 2>&1")
         yield machine
