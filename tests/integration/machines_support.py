@@ -6,6 +6,7 @@ Most have Debian's Python in /usr/bin, and the one that this checkout needs in /
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import shutil
 import signal
@@ -134,6 +135,7 @@ def _make_downloads(folder: Path) -> None:
         call("env", "SOURCE_DATE_EPOCH=1800000000", checkout / "scripts/package", folder / name)
 
 
+@functools.cache
 def build_downloads() -> Path:
     """Return the directory with two builds of this checkout, in `first` and `next`. Raises Missing."""
     parts = ("pyconsul_agent", "packaging", "requirements")

@@ -135,7 +135,7 @@ def test_undone_upgrade_is_reported_until_it_is_repeated(machine):
 
 
 def test_unit_of_a_role_stops_its_agent_behind_a_wrapper_and_ignores_another_python(machine):
-    machine.write("/srv/start", "/usr/bin/consul agent -config-dir=/etc/consul.d\nexit $?\n")
+    machine.write("/srv/start", "/usr/bin/consul agent -data-dir=/opt/consul -config-dir=/etc/consul.d\nexit $?\n")
     settings = "User=consul\nEnvironment=PYTHONHOME=/srv PYTHONPATH=/srv\nExecStart=sh /srv/start\n"
     machine.write("/etc/systemd/system/consul.service", f"[Service]\n{settings}[Install]\nWantedBy=multi-user.target\n")
     machine.write("/srv/asyncio.py", "raise SystemExit('another library')\n")
