@@ -28,6 +28,7 @@ WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",
     "reason": "", "catalog": {"a": "1", "s": "2"}, "health": "passing", "address": "10.0.0.7",
 }  # fmt: skip
+REFUSED_SERVER = {"is_server": True, "has_acls": True, "is_refused": True, "findings": [], "members": {"a": 1}}
 ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason": "No known Consul servers"}
 
 
@@ -49,6 +50,9 @@ ISOLATED = {"members": {"a": 1, "gone": 4}, "leader": "", "catalog": {}, "reason
         ({"catalog": {"a": "9", "s": "2"}}, [r"another node is named a \(ID 9\)"]),
         ({"has_acls": True, "members": {"a": 1}}, ["needs node:read on all nodes"]),
         ({"has_acls": True, **ISOLATED}, ["cannot reach any of the members", "no leader"]),
+        ({**REFUSED_SERVER, "is_follower": True}, ["follows the leader, but gossip shows no other members yet"]),
+        ({**REFUSED_SERVER, "is_follower": True, "members": {"a": 1, "s": 1}}, []),
+        (REFUSED_SERVER, []),
         ({"is_refused": True, "catalog": {}}, ["the servers do not recognize the token"]),
         (
             {**ISOLATED, "dialled": {"s:8500": None}, "join_error": "2 errors occurred:\n\t* a: EOF\n\t* b: EOF\n\n"},
