@@ -221,7 +221,9 @@ class Dispatcher:
         """Return whether a write for this datacenter would be proposed here."""
         if self._gate.is_closed or self._gate.hold_reasons:
             return False
-        return self._leadership.is_leader and not (self._readiness.is_stray() or self._readiness.is_transferring())
+        if not (self._leadership.is_leader and self._consistency.ready()):
+            return False
+        return not (self._readiness.is_stray() or self._readiness.is_transferring())
 
     async def prove(self) -> None:
         """Confirm with a quorum that this server is the leader, and wait until it has caught up. Raises RPCError."""
@@ -444,6 +446,8 @@ class Dispatcher:
     async def _run_write(self, endpoint: Endpoint, request: Any) -> Any:
         """Run a write, or raise Retryable if it must wait for routine work."""
         gate = self._gate
+        if not self._consistency.ready():
+            await self._wait_for_first_steps()
         if gate.hold_reasons or self._readiness.is_transferring():
             # compat: Consul rejects a write during a leadership transfer. Hold it before it starts instead: a write
             # that makes several log entries could lose leadership after the first, and could then not be repeated.
@@ -453,6 +457,21 @@ class Dispatcher:
             return await endpoint.run(request)
         finally:
             gate.running_count -= 1
+
+    async def _wait_for_first_steps(self) -> None:
+        """Hold a write until this new leader is ready. Raises NoLeader if the write must be routed again.
+
+        A leader is named as soon as it is elected. Only then does it apply its predecessor's last entries and, in a new
+        cluster, create the first tokens, the CA and the storage of intentions. A write in between would be judged
+        without them. After the hold timeout the write runs anyway, because it may be the repair that those steps need.
+        """
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + self._leader_wait.timeout_s
+        while not self._consistency.ready() and loop.time() < deadline:
+            await self._leader_wait.pause(self._leader_wait.notifier.version)
+            end_hold()
+            if self._gate.is_closed or not self._leadership.is_leader or self._readiness.is_stray():
+                raise NoLeader
 
     # --- replies --------------------------------------------------------------------------------------------------
 

@@ -642,3 +642,27 @@ def test_fast_reads_require_ready_non_leaving_leader_with_lease():
     assert not answers_reads(as_follower())
     assert not answers_reads(as_leader(), consistent_ready=lambda: False)
     assert not answers_reads(as_leader(), write_gate=closed_gate())
+
+
+@pytest.mark.parametrize(
+    ("change", "runs_here", "least_s", "most_s"),
+    [("ready", True, 1, 1.01), ("deposed", False, 1, 1.5), ("nothing", True, 7, 7.5)],
+)
+def test_write_waits_for_the_first_steps_of_a_new_leader(change, runs_here, least_s, most_s):
+    async def main():
+        def happen():
+            if change == "ready":
+                ready.append(True)
+            elif change == "deposed":
+                server.leadership.is_leader = False
+            server.wait.wake_waiters()
+
+        ready = []
+        server = Server(as_leader(), msgpack.encode(True), consistent_ready=lambda: bool(ready))
+        assert not server.dispatcher.can_serve_writes()
+        asyncio.get_running_loop().call_later(1, happen)
+        reply, took_s = await server.time_call(server.dispatcher.call(KVS_APPLY, PUT))
+        assert reply is True and (bool(server.runs), bool(server.forwards.sent)) == (runs_here, not runs_here)
+        assert least_s <= took_s <= most_s
+
+    run(main())
