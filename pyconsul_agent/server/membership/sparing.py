@@ -51,6 +51,14 @@ class Voters(Record):
         living_count = len(staying) - len(silent)
         if not staying or living_count >= quorum_size(len(staying)):
             return None
+        names = ", ".join(
+            self.known[server.id].name if server.id in self.known else server.address for server in silent
+        )
+        if len(silent) >= quorum_size(len(voters(self.configuration))):  # they may have a quorum among themselves
+            raise CannotBeSpared(
+                f"these voters do not respond: {names}. Start them if they are down. If this server is cut off from "
+                "them, stop it without leaving, and run `force-leave` on one of them"
+            )
         dead = [server for server in silent if self._status(server) is MemberStatus.FAILED]
         if living_count < quorum_size(len(staying) - 1):
             advice = "Start them, or stop this server without leaving"
@@ -64,9 +72,6 @@ class Voters(Record):
             )
         else:
             return dead[0]
-        names = ", ".join(
-            self.known[server.id].name if server.id in self.known else server.address for server in silent
-        )
         raise CannotBeSpared(
             f"the remaining servers would have no quorum, because these voters do not respond: {names}. {advice}"
         )

@@ -106,6 +106,7 @@ def test_server_without_a_quorum_keeps_its_vote(by):
         if by == "http":
             status, text = await leave(run, last)
             assert status == 500 and "server2, server3" in text and "Start them" in text
+            assert "If this server is cut off" in text and "no quorum" not in text, "it cannot know that"
         else:
             assert not await last.leave()
             assert not last.process.running
