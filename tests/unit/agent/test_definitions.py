@@ -10,7 +10,7 @@ from pyconsul_agent.config.validate import start_warnings
 from pyconsul_agent.env.base import InterfaceAddress
 from pyconsul_agent.errors import ConfigError
 from pyconsul_agent.structs.base import duration
-from pyconsul_agent.structs.catalog import ServiceAddress, Upstream, Weights
+from pyconsul_agent.structs.catalog import ServiceAddress, ServiceDefinition, Upstream, Weights
 from pyconsul_agent.structs.checks import CheckType
 from pyconsul_agent.structs.service_rules import definition_checks, definition_faults
 
@@ -263,3 +263,10 @@ def test_upstream_is_parsed_from_file():
         Upstream(destination_name="db", local_bind_port=5, local_bind_socket_mode="0600"),
     )
     assert list(definition_faults(definition)) == []
+
+
+@pytest.mark.parametrize(("kind", "words"), [("mesh-gateway", "WAN federation"), ("", "reserved for internal use")])
+def test_federation_key_is_refused_with_its_reason(kind, words):
+    definition = ServiceDefinition(name="gateway", kind=kind, port=8443, meta={"consul-wan-federation": "1"})
+    (fault,) = definition_faults(definition)
+    assert words in str(fault)
