@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.structs.base import GoStruct, wire
-from pyconsul_agent.structs.catalog import NodeService, ServiceName
+from pyconsul_agent.structs.catalog import NodeService, ServiceAddress, ServiceName
 from pyconsul_agent.structs.requests import DCSpecificRequest
 
 VIRTUAL_TAG = "consul-virtual"
@@ -62,3 +62,9 @@ def without_virtual_ips(stored_service: NodeService, registered_service: NodeSer
         if tag in own_addresses or tag.partition(":")[0] != VIRTUAL_TAG
     }
     return replace(stored_service, tagged_addresses=addresses)
+
+
+def virtual_ips_of(stored_service: NodeService) -> dict[str, ServiceAddress]:
+    """Return the tagged addresses of a catalog instance that are virtual IPs."""
+    addresses = stored_service.tagged_addresses or {}
+    return {tag: address for tag, address in addresses.items() if tag.partition(":")[0] == VIRTUAL_TAG}

@@ -14,11 +14,11 @@ from collections.abc import Callable, Mapping, Sequence
 from pyconsul_agent.acl.own_tokens import OwnTokens
 from pyconsul_agent.primitives.record import MutableRecord, Record, field, replace
 from pyconsul_agent.structs.base import is_identical
-from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService
+from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, NodeService, ServiceAddress
 from pyconsul_agent.structs.health import HealthCheck
 from pyconsul_agent.structs.node_operations import MAINTENANCE_TYPE
 from pyconsul_agent.structs.requests import DeregisterRequest, RegisterRequest
-from pyconsul_agent.structs.virtual_ip import without_virtual_ips
+from pyconsul_agent.structs.virtual_ip import virtual_ips_of, without_virtual_ips
 
 SERVER_SERVICE = "consul"
 SERF_CHECK = "serfHealth"
@@ -54,6 +54,8 @@ class ServiceEntry(MutableRecord):
     """Whether the local tags must overwrite those in the catalog."""
     refused: bool = False
     """Whether the service is marked in sync only because the servers denied it. Registering it again resends it."""
+    virtual_ips: Mapping[str, ServiceAddress] | None = None
+    """The tagged addresses that the servers had added at the last full sync. They are shown, but never sent back."""
 
     @property
     def follows_tags(self) -> bool:
@@ -130,6 +132,13 @@ class LocalState:
         """Return a service, or None if it is unknown or marked for removal."""
         entry = self.services.get(identity)
         return None if entry is None or entry.deleted else entry.service
+
+    def with_virtual_ips(self, service: NodeService) -> NodeService:
+        """Return a local service with the virtual IPs that the catalog has for it."""
+        entry = self.services.get(service.id)
+        if entry is None or not entry.virtual_ips:
+            return service
+        return replace(service, tagged_addresses={**(service.tagged_addresses or {}), **entry.virtual_ips})
 
     def check(self, identity: str) -> HealthCheck | None:
         """Return a check, or None if it is unknown or marked for removal."""
@@ -378,6 +387,7 @@ class LocalState:
             local_entry.in_sync = same_service(
                 local_entry.service, without_virtual_ips(remote_service, local_entry.service)
             )
+            local_entry.virtual_ips = virtual_ips_of(remote_service) or None
             local_entry.has_new_tags = local_entry.has_new_tags and not local_entry.in_sync
 
     def _compare_checks(self, remote: dict[str, HealthCheck]) -> None:

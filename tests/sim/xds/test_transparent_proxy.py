@@ -386,3 +386,23 @@ def test_incremental_health_updates_match_fresh_stream():
                         assert proxy.held == fresh_proxy.held
 
     simulate(scenario)
+
+
+@pytest.mark.gate
+def test_agent_shows_the_virtual_ip_of_its_sidecar_after_a_full_sync():
+    async def scenario(site):
+        api = await site.server(**ON)
+        await register_with_sidecar(api, "db")
+        address = await virtual_ip(api, "db")
+        before = await api.ok("GET /v1/agent/service/db-sidecar-proxy")
+        rows = await api.ok("GET /v1/catalog/service/db-sidecar-proxy")
+        await asyncio.sleep(180)
+        services = await api.ok("GET /v1/agent/services")
+        after = await api.ok("GET /v1/agent/service/db-sidecar-proxy")
+        for sidecar in (services["db-sidecar-proxy"], after):
+            assert sidecar["TaggedAddresses"]["consul-virtual"]["Address"] == address
+        assert "consul-virtual" not in services["db"]["TaggedAddresses"]
+        assert after["ContentHash"] == before["ContentHash"]
+        assert await api.ok("GET /v1/catalog/service/db-sidecar-proxy") == rows, "it is not registered again"
+
+    simulate(scenario)
