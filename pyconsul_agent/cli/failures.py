@@ -48,11 +48,11 @@ def fail_on_error(text: str, *kinds: type[Exception]) -> Iterator[None]:
 
 @contextmanager
 def fail_on_os_error(text: str = "") -> Iterator[None]:
-    """Convert an OSError into a Failure, with `text` before Go's message about the file that could not be opened."""
+    """Convert an OSError into a Failure, with `text` before Go's message about the file."""
     try:
         yield
     except OSError as error:
-        raise Failure(f"{text}open {format_os_error(error)}") from None
+        raise Failure(f"{text}{format_os_error(error, 'open')}") from None
 
 
 def check_max_arguments(arguments: Sequence[str], count: int, prefix: str = "") -> None:

@@ -16,7 +16,7 @@ from typing import Any
 
 from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Env, Files, Worker
-from pyconsul_agent.errors import ConfigError, DecodeError, os_reason
+from pyconsul_agent.errors import ConfigError, DecodeError, format_os_error
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import Record, field, replace
 from pyconsul_agent.primitives.text import decode_text
@@ -54,7 +54,7 @@ def lock_data_dir(files: Files, data_dir: str) -> Callable[[], None]:
     except BlockingIOError:
         raise ConfigError(f"data_dir {data_dir} is in use by another agent") from None
     except OSError as error:
-        raise ConfigError(f"data_dir {data_dir} cannot be used: {os_reason(error)}") from None
+        raise ConfigError(f"data_dir {data_dir} cannot be used: {format_os_error(error)}") from None
 
 
 BOOT_ID_FILE = "/proc/sys/kernel/random/boot_id"

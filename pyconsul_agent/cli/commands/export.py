@@ -41,7 +41,7 @@ from pyconsul_agent.cli.settings.paths import unwritable_paths
 from pyconsul_agent.cli.settings.scope import FULL_SCOPE, MANIFEST, Scope, encode_manifest, normalize_scope
 from pyconsul_agent.cli.settings.steps import encode_json_file
 from pyconsul_agent.cli.terminal import Progress
-from pyconsul_agent.errors import format_os_error
+from pyconsul_agent.errors import format_os_error, os_operation
 
 INCOMPLETE_TEXT = b"This export is partial or was interrupted. `apply -prune` is refused while this file exists.\n"
 
@@ -278,7 +278,8 @@ def _write(
     """Write the manifest and the files that differ, and remove the outdated files. Raises OSError."""
     root = directory.root
     existing_files = directory.paths()
-    root.mkdir(mode=0o700, parents=True, exist_ok=True)
+    with os_operation("mkdir"):
+        root.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:
         write_file(root, MANIFEST, encode_manifest(manifest))

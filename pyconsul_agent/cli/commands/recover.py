@@ -87,7 +87,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
             with become_directory_owner(candidate.data_dir):
                 request_recovery(env, candidate.data_dir, servers)
         except OSError as error:
-            return context.print_error(f"Error writing to {candidate.data_dir}: {error.strerror}")
+            return context.print_error(f"Error writing to {candidate.data_dir}: {format_os_error(error)}")
     context.print_line(f"Recovery prepared for {len(survivors)} server{'s' if len(survivors) > 1 else ''}")
     if best_survivor.is_enrolled:
         context.print_line(

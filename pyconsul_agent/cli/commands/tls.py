@@ -10,7 +10,7 @@ from pyconsul_agent.cli.certificates import Refused, make_authority, sign
 from pyconsul_agent.cli.command import Command, Context
 from pyconsul_agent.cli.failures import fail_on_os_error
 from pyconsul_agent.cli.flags import Flag
-from pyconsul_agent.env.durable import create_file
+from pyconsul_agent.env.durable import create_files
 
 NAMES_MAX = 10_000
 SERVER_WARNING = """==> WARNING: Server Certificates grants authority to become a
@@ -43,8 +43,7 @@ def run_ca_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
-    save_new(context, certificate, cert_pem, 0o644)
-    save_new(context, key, key_pem, 0o600)
+    save_new(context, [(certificate, cert_pem, 0o644), (key, key_pem, 0o600)])
     return 0
 
 
@@ -89,8 +88,7 @@ def run_cert_create(context: Context, arguments: Sequence[str]) -> int:
         )
     except (Refused, ValueError) as error:
         return context.print_error(str(error))
-    save_new(context, certificate, cert_pem, 0o644)
-    save_new(context, key, key_pem, 0o600)
+    save_new(context, [(certificate, cert_pem, 0o644), (key, key_pem, 0o600)])
     return 0
 
 
@@ -105,11 +103,12 @@ def _unused_file_names(prefix: str) -> tuple[str, str]:
 # --- both ----------------------------------------------------------------------------------------------------------
 
 
-def save_new(context: Context, name: str, data: bytes, mode: int) -> None:
-    """Create a file without overwriting an existing one. A key is never readable by others, even briefly."""
+def save_new(context: Context, files: Sequence[tuple[str, bytes, int]]) -> None:
+    """Create all of these files or none, and overwrite none. Each is given as its name, content and mode."""
     with fail_on_os_error():
-        create_file(name, data, mode)
-    context.print_line(f"==> Saved {name}")
+        create_files(files)
+    for name, _, _ in files:
+        context.print_line(f"==> Saved {name}")
 
 
 CA_CREATE = Command(

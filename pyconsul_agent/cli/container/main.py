@@ -14,7 +14,7 @@ from pyconsul_agent.cli.container.local_config import has_copy, remove_copy, wri
 from pyconsul_agent.cli.container.plan import StartPlan, User, make_plan, official_config_dir
 from pyconsul_agent.cli.container.run_line import docker_run_line
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.errors import add_path_to_errors
+from pyconsul_agent.errors import os_operation
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -27,7 +27,7 @@ def main(arguments: Sequence[str]) -> int:
         plan = make_plan(arguments, host)
         if plan.warnings:
             _report("; ".join(plan.warnings))
-        with add_path_to_errors(plan.command[0]):
+        with os_operation("exec", plan.command[0]):
             # An earlier copy stays, because an agent in another container may read it again.
             if plan.removes_copy and not has_copy(official_config_dir(host)):
                 return _run_and_remove_copy(plan, host)

@@ -15,7 +15,6 @@ PENDING_WRITES_MAX = 1024
 """The maximum number of queued writes (one per half second). Beyond it, the oldest are dropped and logged."""
 SNAPSHOT_BYTES_MAX = 64 * 1024 * 1024
 """The maximum file size. A larger file was not written by this agent, which compacts it much earlier."""
-SNAPSHOT_MODE = 0o644
 
 _ENCODING, _ERRORS = "utf-8", "surrogateescape"
 
@@ -57,7 +56,7 @@ class SnapshotFile:
                 self._files.make_dirs(directory)
                 self._files.sync_dir(directory.rpartition("/")[0] or "/")
             if not self._files.exists(path):
-                self._files.write_atomic(path, b"", mode=SNAPSHOT_MODE)  # so that its name survives a power failure
+                self._files.write_atomic(path, b"")  # so that its name survives a power failure
                 return b""
             if self._files.size(path) > SNAPSHOT_BYTES_MAX:
                 raise OSError(f"{path} is longer than {SNAPSHOT_BYTES_MAX} bytes")
@@ -104,7 +103,7 @@ class SnapshotFile:
             if isinstance(effect, AppendSnapshot):
                 self._files.append(path, data, sync=effect.sync)
             else:
-                self._files.write_atomic(path, data, mode=SNAPSHOT_MODE)
+                self._files.write_atomic(path, data)
 
         loop = asyncio.get_running_loop()
         started_at = loop.time()

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import stat
 
-from pyconsul_agent.errors import StorageError
+from pyconsul_agent.env.durable import set_mode
+from pyconsul_agent.errors import StorageError, os_operation
 from pyconsul_agent.primitives.record import Record
 
 ROOT_UID = 0
@@ -50,8 +51,9 @@ class FileAccess(Record):
         """Apply this access to a new file or directory. A symbolic link in its place is an error."""
         descriptor = os.open(path, os.O_RDONLY | os.O_NOFOLLOW)
         try:
-            os.fchown(descriptor, self.uid, self.gid)
+            with os_operation("chown", path):
+                os.fchown(descriptor, self.uid, self.gid)
             search_bits = (self.mode & 0o444) >> 2 if stat.S_ISDIR(os.fstat(descriptor).st_mode) else 0
-            os.fchmod(descriptor, self.mode | search_bits)
+            set_mode(path, self.mode | search_bits, descriptor=descriptor, is_required=True)
         finally:
             os.close(descriptor)

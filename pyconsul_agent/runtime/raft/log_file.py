@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from pyconsul_agent.errors import StorageDamaged, StorageError
+from pyconsul_agent.env.durable import PRIVATE_MODE, set_mode
+from pyconsul_agent.errors import StorageDamaged, StorageError, format_os_error
 from pyconsul_agent.structs.raft import LogEntry
 from pyconsul_agent.wire.go.gotime import decode_time, encode_time
 
@@ -36,7 +37,10 @@ def storage_errors(operation: str) -> Iterator[None]:
         yield
     except (sqlite3.Error, OSError, OverflowError, UnicodeDecodeError) as error:
         kind = StorageDamaged if _is_damage(error) else StorageError
-        raise kind(f"raft storage: {operation}: {type(error).__name__}: {error}") from error
+        reason = f"{type(error).__name__}: {error}"
+        if isinstance(error, OSError) and error.filename:
+            reason = format_os_error(error)
+        raise kind(f"raft storage: {operation}: {reason}") from error
 
 
 def _is_damage(error: Exception) -> bool:
@@ -73,7 +77,7 @@ def connect(path: str) -> sqlite3.Connection:
         connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_KEPT}")
         for suffix in ("-wal", "-shm"):
             if os.path.exists(path + suffix):
-                os.chmod(path + suffix, 0o600)
+                set_mode(path + suffix, PRIVATE_MODE)
     except BaseException:
         connection.close()
         raise

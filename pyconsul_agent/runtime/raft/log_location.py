@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 
-from pyconsul_agent.runtime.raft.snapshot_files import sync_directory
+from pyconsul_agent.env.durable import sync_directory
 
 
 class LogLocation:

@@ -14,10 +14,9 @@ from __future__ import annotations
 
 import os
 
-from pyconsul_agent.env.durable import fsync
+from pyconsul_agent.env.durable import fsync, sync_directory
 from pyconsul_agent.errors import StorageError
 from pyconsul_agent.primitives.record import Record
-from pyconsul_agent.runtime.raft.snapshot_files import sync_directory
 from pyconsul_agent.structs.raft import DAMAGED_PREFIX, DIVERGED_PREFIX
 
 MARKER_FILE = "setting-aside"

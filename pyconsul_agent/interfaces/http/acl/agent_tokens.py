@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pyconsul_agent.acl.own_tokens import TOKEN_KIND_BY_NAME
 from pyconsul_agent.agent.token_file import TokenFile
+from pyconsul_agent.errors import format_os_error
 from pyconsul_agent.interfaces.http.agent_rights import needs_node_permission
 from pyconsul_agent.interfaces.http.handlers import decode_body
 from pyconsul_agent.interfaces.http.params import Defaults
@@ -36,5 +37,5 @@ class AgentTokens:
         try:
             await self._file.set_secret(TOKEN_KIND_BY_NAME[name], body.token)
         except OSError as error:
-            raise HTTPError(500, f"failed to persist tokens: {error.strerror}") from None
+            raise HTTPError(500, f"failed to persist tokens: {format_os_error(error)}") from None
         return Response()

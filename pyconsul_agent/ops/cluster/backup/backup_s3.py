@@ -72,7 +72,7 @@ def ca_file_problem(options: Options, files: Files) -> str | None:
     try:
         content = files.read(path, bytes_max=CA_FILE_BYTES_MAX)
     except OSError as error:
-        return f"backup.s3.ca_file: cannot open {format_os_error(error)}"
+        return f"backup.s3.ca_file: cannot {format_os_error(error, 'open')}"
     if b"-----BEGIN CERTIFICATE-----" not in content:
         return f"backup.s3.ca_file: {path} has no certificate in PEM format, or contains non-ASCII characters"
     return None
