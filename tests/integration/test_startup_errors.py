@@ -44,8 +44,11 @@ BAD_OPTIONS = [
     (["-hcl", 'cert_file = "x" key_file = "y"'], "Failed to load cert/key pair: open x: no such file or directory"),
     (["-bind", "192.0.2.1"], "bind: cannot assign requested address"),
     (["-data-dir", ""], "data_dir cannot be empty"),
-    (["-data-dir", "/proc/version"], "data_dir /proc/version cannot be used: file exists"),
-    (["-data-dir", "/proc/absent"], "data_dir /proc/absent cannot be used: no such file or directory"),
+    (["-data-dir", "/proc/version"], "data_dir /proc/version cannot be used: mkdir /proc/version: file exists"),
+    (
+        ["-data-dir", "/proc/absent"],
+        "data_dir /proc/absent cannot be used: mkdir /proc/absent: no such file or directory",
+    ),
     (["extra"], "==> Unexpected extra arguments: [extra]"),
 ]
 
