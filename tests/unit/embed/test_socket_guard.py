@@ -174,6 +174,20 @@ def test_it(consul_env, client, round):
 
 
 @pytest.mark.heavy
+def test_agent_that_a_fixture_requests_at_run_time_is_the_agent_of_the_test(tests):
+    code = """
+import os, pytest
+@pytest.fixture(params=["consul", "consul_session"])
+def agent(request):
+    return request.getfixturevalue(request.param)
+def test_it(agent, consul_env):
+    assert os.environ["CONSUL_HTTP_ADDR"] == str(agent.http)
+"""
+    outcome, output = tests(code)
+    assert outcome == {"passed": 2}, output
+
+
+@pytest.mark.heavy
 def test_agent_of_the_url_option_is_reachable(tests, developers):
     code = """
 import os, requests
