@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from functools import wraps
 from typing import Any, NamedTuple
 from urllib.parse import urlsplit
+from weakref import WeakKeyDictionary
 
 from pyconsul_agent.api.confinement import IS_OWN_CLIENT
 from pyconsul_agent.api.connection import DEFAULT_ADDRESS, split_addresses
@@ -27,6 +28,8 @@ LOCALHOST = frozenset(map(parse_ip, ("127.0.0.1", "::1")))
 """The addresses at which programs usually reach one and the same local agent."""
 WILDCARDS = {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - nothing listens here
 """Where a connection to a wildcard address goes."""
+_REPLACED: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()
+"""The method that each wrapper has replaced, or None if the class inherits it."""
 
 
 class _ConnectionRefused(ConsulError, ConnectionRefusedError):
@@ -157,16 +160,20 @@ class SocketGuard:
 def _wrapped(owner: type, name: str, wrapper: Callable[..., Any]) -> Iterator[None]:
     """Within the block, call `wrapper` with the original method and its arguments in place of that method."""
     method = getattr(owner, name)
-    is_inherited = name not in vars(owner)
 
     @wraps(method)
     def call(*arguments: Any, **options: Any) -> Any:
         return wrapper(method, *arguments, **options)
 
+    _REPLACED[call] = vars(owner).get(name)
     setattr(owner, name, call)
     try:
         yield
     finally:
-        setattr(owner, name, method)
-        if is_inherited:
-            delattr(owner, name)
+        # A fixture of a wider scope may have patched the method during the test, for example to ban the network. Its
+        # patch must stay. When it ends, it puts back the wrapper of this test, which a later test then removes.
+        while (current := vars(owner).get(name)) in _REPLACED:
+            if (replaced := _REPLACED[current]) is None:
+                delattr(owner, name)
+            else:
+                setattr(owner, name, replaced)

@@ -258,3 +258,20 @@ def test_server_in_this_process_is_reachable_once_it_is_there(monkeypatch, tmp_p
                 server.bind(address)
             server.listen()
             connect(address, family)
+
+
+def test_patch_of_a_wider_fixture_outlasts_the_test_in_which_it_began():
+    def banned(sock, address):
+        raise PermissionError("the project bans the network")
+
+    guard = SocketGuard([], "", Run(os.getpid(), 0))
+    with pytest.MonkeyPatch.context() as patch:
+        with guard.installed():
+            patch.setattr(socket.socket, "connect", banned)
+        assert socket.socket.connect is banned
+        with guard.installed():
+            pass
+        assert socket.socket.connect is banned
+    with guard.installed():
+        pass
+    assert "connect" not in vars(socket.socket)
