@@ -92,24 +92,24 @@ class SocketGuard:
                 self._is_active = False  # a library that was imported during the test may have kept a wrapper
 
     def _connect(self, method: Callable[..., Any], sock: socket.socket, address: Any) -> Any:
-        if refusal := self._refusal(address):
+        if refusal := self._refusal(sock, address):
             raise _ConnectionRefused(errno.ECONNREFUSED, refusal)
         return method(sock, address)
 
     def _connect_ex(self, method: Callable[..., Any], sock: socket.socket, address: Any) -> Any:
-        return errno.ECONNREFUSED if self._refusal(address) else method(sock, address)
+        return errno.ECONNREFUSED if self._refusal(sock, address) else method(sock, address)
 
     def _send(self, method: Callable[..., Any], sock: socket.socket, *arguments: Any, **options: Any) -> Any:
         peer = None
         with suppress(OSError):  # the method itself reports that the socket is not connected
             peer = sock.getpeername()
-        if refusal := self._refusal(peer):
+        if refusal := self._refusal(sock, peer):
             raise ConsulError(refusal)  # after an OSError, httpx would wait for a response
         return method(sock, *arguments, **options)
 
-    def _refusal(self, address: Any) -> str:
+    def _refusal(self, sock: socket.socket, address: Any) -> str:
         """Return why this socket address may not be used, or "" if it may."""
-        if not self._is_active or IS_OWN_CLIENT.get():
+        if not self._is_active or IS_OWN_CLIENT.get() or sock.type == socket.SOCK_DGRAM:
             return ""
         match address:
             case (str(host), int(port), *_) if port and port in self._ports:

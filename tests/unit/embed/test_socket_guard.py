@@ -275,3 +275,12 @@ def test_patch_of_a_wider_fixture_outlasts_the_test_in_which_it_began():
     with guard.installed():
         pass
     assert "connect" not in vars(socket.socket)
+
+
+def test_datagram_is_not_a_request_to_the_agent():
+    with socket.socket(type=socket.SOCK_DGRAM) as server, socket.socket(type=socket.SOCK_DGRAM) as client:
+        server.bind(("127.0.0.1", 0))
+        with SocketGuard([f"127.0.0.1:{server.getsockname()[1]}"], "", Run(os.getpid(), 0)).installed():
+            client.connect(server.getsockname())
+            client.send(b"x")
+        assert server.recv(1) == b"x"
