@@ -46,6 +46,8 @@ class SettingsKeys[S: BaseModel]:
             values = KVSettingsSource(model, self.folder, entries)()
         except SettingsError as error:
             message = f"invalid settings in {self.folder}: {error}"
+        except RecursionError:
+            message = f"invalid settings in {self.folder}: a JSON value is nested too deeply"
         else:
             try:
                 return self._model(**values)

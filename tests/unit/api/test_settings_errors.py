@@ -89,6 +89,7 @@ class Shop(BaseModel):
         ("id", SECRET, "shop/id: Input should be a valid UUID, ..."),
         ("limits", f'{{"{SECRET}": "x"}}', "shop/limits/...: Input should be a valid integer"),
         ("limits", f"{{{SECRET}", 'error parsing value for field "limits"'),
+        pytest.param("limits", "[" * 400_000, "shop/: a JSON value is nested too deeply", id="deep JSON"),
         ("limits/eu", SECRET, "shop/limits/eu: Input should be a valid integer"),
         ("cat", f'{{"{SECRET}": 1}}', "shop/cat/...: Extra inputs are not permitted"),
         ("cat", f'{{"lives": "{SECRET}"}}', "shop/cat/lives: Input should be a valid integer"),
