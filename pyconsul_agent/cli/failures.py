@@ -43,6 +43,8 @@ def fail_on_error(text: str, *kinds: type[Exception]) -> Iterator[None]:
     try:
         yield
     except kinds as error:
+        if isinstance(error, OSError) and error.filename and not error.filename2:
+            raise Failure(f"{text}: {format_os_error(error)}") from None
         raise Failure(f"{text}: {str(error).removeprefix('Error: ')}") from None  # a Failure may have that prefix
 
 

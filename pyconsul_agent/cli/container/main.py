@@ -14,7 +14,7 @@ from pyconsul_agent.cli.container.local_config import has_copy, remove_copy, wri
 from pyconsul_agent.cli.container.plan import StartPlan, User, make_plan, official_config_dir
 from pyconsul_agent.cli.container.run_line import docker_run_line
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.errors import os_operation
+from pyconsul_agent.errors import format_os_error, os_operation
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -27,16 +27,16 @@ def main(arguments: Sequence[str]) -> int:
         plan = make_plan(arguments, host)
         if plan.warnings:
             _report("; ".join(plan.warnings))
+        # An earlier copy stays, because an agent in another container may read it again.
+        if plan.removes_copy and not has_copy(official_config_dir(host)):
+            return _run_and_remove_copy(plan, host)
+        _prepare(plan, host)
         with os_operation("exec", plan.command[0]):
-            # An earlier copy stays, because an agent in another container may read it again.
-            if plan.removes_copy and not has_copy(official_config_dir(host)):
-                return _run_and_remove_copy(plan, host)
-            _prepare(plan, host)
             os.execvp(plan.command[0], list(plan.command))  # noqa: S606 -- the container's own command
     except Failure as failure:
         _report(str(failure))
     except OSError as error:
-        _report(f"{error.filename}: {error.strerror}")
+        _report(format_os_error(error, "open"))
     return 1
 
 
@@ -44,7 +44,7 @@ def _run_and_remove_copy(plan: StartPlan, host: Host) -> int:
     """Run a command without leaving CONSUL_LOCAL_CONFIG, which may have secrets, in a mounted directory."""
     try:
         _prepare(plan, host)
-        with subprocess.Popen(plan.command) as child:  # noqa: S603 -- the container's own command
+        with os_operation("exec"), subprocess.Popen(plan.command) as child:  # noqa: S603 -- the container's command
             for number in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
                 signal.signal(number, lambda caught, _: child.send_signal(caught))
             exit_code = child.wait()
@@ -73,7 +73,8 @@ def _prepare(plan: StartPlan, host: Host) -> None:
             require_writable(plan.data_dir, user.uid, user.groups, overrides_modes=overrides_modes)
         os.environ["HOME"] = plan.data_dir
     if plan.working_dir is not None:
-        os.chdir(plan.working_dir)
+        with os_operation("chdir"):
+            os.chdir(plan.working_dir)
     if plan.local_config_path is not None:
         write_local_config(plan.local_config_path, host.environ["CONSUL_LOCAL_CONFIG"], plan.user)
 
