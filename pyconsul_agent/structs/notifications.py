@@ -175,6 +175,21 @@ class Standby(GoStruct):
     service: str = wire("ServiceName", default="")
 
 
+class Vacancy(GoStruct):
+    """A role without a holder, and the instance that held it until the commit `index`."""
+
+    service: str = wire("ServiceName", default="")
+    role: str = wire("Role", default="")
+    node: str = wire("Node", default="")
+    """Empty, like `service_id` and `reason`, for a reader who may not read this node."""
+    service_id: str = wire("ServiceID", default="")
+    reason: str = wire("Reason", default="")
+    """The output of the check whose failure began the vacancy, or what else did."""
+    since: str = wire("Since", default="")
+    """The time of that commit. Empty if it is known only from replaying the log."""
+    index: int = wire("Index", default=0)
+
+
 class ProblemList(GoStruct):
     """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
 
@@ -183,6 +198,8 @@ class ProblemList(GoStruct):
     maintenance: tuple[Problem, ...] = newer_field("Maintenance", default=())
     """The machines and services that maintenance still excuses."""
     standbys: tuple[Standby, ...] = newer_field("Standbys", default=())
+    vacancies: tuple[Vacancy, ...] = newer_field("Vacancies", default=())
+    """The vacant roles whose last holder is known."""
 
 
 class DismissRequest(WriteRequest):

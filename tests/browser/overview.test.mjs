@@ -111,7 +111,7 @@ browse("the overview keeps a flapping service while it passes", async (page) => 
   for (const Status of ["passing", "critical", "passing", "critical", "passing"])
     await register("jittery", { Service: { Service: "jitter" }, Check: { Name: "up", ServiceID: "jitter", Status } });
   await open(page, "overview");
-  await lineOf(page, /^jitterflappingcurrently passing.*4 changes within 10 min/).waitFor();
+  await lineOf(page, /^jitterflapping.*4 changes within 10 min, currently passing/).waitFor();
   await deregister("jittery");
 });
 

@@ -10,6 +10,12 @@ const policy = await manage("acl/policy", "PUT", { Name: "pg-readers", Rules });
 const reader = await manage("acl/token", "PUT", { Policies: [{ ID: policy.ID }] });
 const lineOf = (page, hasText) => page.locator(".trouble", { hasText });
 
+const NODE_DOWN = { Name: "reachable", Status: "critical", Output: "no route" };
+
+async function vacantSince(service) {
+  return (await manage("status/problems")).Vacancies.find(({ ServiceName }) => ServiceName === service).Since;
+}
+
 function report(Node, Status, Output = "in recovery") {
   const Service = { Service: "pg", Meta: { "pyconsul-role": "primary" } };
   const Check = { Name: "role", ServiceID: "pg", Status, Output };
@@ -68,12 +74,18 @@ withDatabase(
   async (page) => {
     await sleep(1100);
     await report("pg3", "critical", "disk full");
-    const { Time } = (await manage("changes?kind=check&node=pg3&newest&limit=1")).Changes[0];
+    const Time = await vacantSince("pg");
+    // Neither a standby that registers again nor the later failure of the primary's node is the cause.
+    await sleep(1100);
+    await manage("catalog/deregister", "PUT", { Node: "pg1" });
+    await report("pg1", "critical");
+    await manage("catalog/register", "PUT", { Node: "pg3", Address: "10.0.0.9", Check: NODE_DOWN });
     await visit(page, "overview", secured);
-    const line = lineOf(page, "Service pg has no healthy instance with the role primary.");
+    const line = lineOf(page, "last primary");
     await line.locator(`time[datetime="${new Date(Time).toISOString()}"]`).waitFor();
-    assert.match(await line.locator(".output").first().innerText(), /pg3\s+disk full/);
+    assert.match(await line.locator(".output").first().innerText(), /pg3\s+last primary: disk full/);
     await line.getByText("and 1 more").waitFor();
+    await manage("catalog/deregister", "PUT", { Node: "pg3", CheckID: NODE_DOWN.Name });
   },
   reader.SecretID,
 );
@@ -137,11 +149,11 @@ guarded("a primary that left is named first, since it left, although a replica l
   await trio("ledger");
   await sleep(1100);
   await manage("catalog/deregister", "PUT", { Node: "ledger1" });
-  const { Time } = (await manage("changes?kind=service&node=ledger1&newest&limit=1")).Changes[0];
+  const Time = await vacantSince("ledger");
   await manage("catalog/deregister", "PUT", { Node: "ledger3" });
   for (const path of ["services/ledger/instances", "overview"]) {
     await visit(page, path, secured);
-    const line = lineOf(page, "held the role last").last();
+    const line = lineOf(page, "last primary: it was deregistered").last();
     await line.locator(`.since time[datetime="${new Date(Time).toISOString()}"]`).waitFor();
     assert.match(await line.locator(".output").first().innerText(), /^ledger1-primary on ledger1/);
   }
@@ -154,7 +166,7 @@ guarded("a primary that left is named first, since it left, although a replica l
   // A later holder that fails is the last one.
   await machine("ledger", "ledger2", "primary");
   await machine("ledger", "ledger2", "replica");
-  await lineOf(page, "held the role last").waitFor({ state: "detached" });
+  await lineOf(page, "last primary: it was deregistered").waitFor({ state: "detached" });
   await visit(page, "services/ledger/instances/ledger1/ledger1-primary/health-checks", secured);
   await page.getByText("ledger1-primary on ledger1 is not among them.").waitFor();
 });
@@ -180,6 +192,44 @@ guarded("a flapping standby does not pass, and a drained replica needs no attent
   await manage("catalog/register", "PUT", { Node: "till2", Address: "10.0.0.9", Check });
   await manage("catalog/deregister", "PUT", { Node: "till3", CheckID: "replica" });
   await visit(page, "overview", secured);
-  await lineOf(page, /^tillflappingcurrently on standby/).waitFor();
+  await lineOf(page, /^tillflappinglast change.* on till3: .*, currently on standby$/).waitFor();
   assert.equal(await lineOf(page, "till2-primary").count(), 0);
+});
+
+guarded("a role whose last holder is not known names no start", async (page) => {
+  await machine("vault", "vault1", "replica");
+  await visit(page, "overview", secured);
+  const line = lineOf(page, "Service vault has no healthy instance with the role primary.");
+  await line.waitFor();
+  assert.equal(await line.locator("time").count(), 0);
+  await machine("vault", "vault1", "primary");
+});
+
+function instance(Node, ID, Status = "passing", Output = "") {
+  const Check = { Name: ID, ServiceID: ID, Status, Output };
+  return manage("catalog/register", "PUT", { Node, Address: "10.0.0.9", Service: { ID, Service: "cart" }, Check });
+}
+
+guarded("a failed node is one reason, hides no other, and is pointed to from the services", async (page) => {
+  for (const [id, node] of Object.entries({ a: "cart1", b: "cart1", c: "cart2", d: "cart2" })) await instance(node, id);
+  await manage("catalog/register", "PUT", { Node: "cart1", Address: "10.0.0.9", Check: NODE_DOWN });
+  const onlyCart = (row) => (row.Name ?? row.Service) === "cart";
+  await page.route("**/v1/status/problems*", (route) => route.fulfill({ json: { Problems: [] } }));
+  await page.route(/health-summary(?!.*index=)/, async (route) => {
+    const { Services, Failing, RoleProblems, ...rest } = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...rest, Services: Services.filter(onlyCart), Failing: Failing.filter(onlyCart) } });
+  });
+  await visit(page, "services?health=trouble", secured);
+  await page.getByRole("link", { name: /^See the \d+ failing node/ }).click();
+  await page.getByRole("link", { name: "cart1" }).waitFor();
+
+  await instance("cart2", "c", "critical", "out of memory");
+  await visit(page, "overview", secured);
+  const line = lineOf(page, "out of memory");
+  await line.waitFor();
+  assert.deepEqual(await line.locator(".output").allTextContents(), [
+    "c on cart2  out of memory",
+    "a on cart1  node: no route",
+  ]);
+  assert.equal(await line.getByText(/and \d+ more/).count(), 0);
 });

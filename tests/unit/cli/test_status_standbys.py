@@ -1,4 +1,4 @@
-"""`status` follows the servers' verdict on standbys."""
+"""`status` follows the servers' verdict on standbys, and their record of a role's last holder."""
 
 import json
 
@@ -20,15 +20,15 @@ def node(name, *checks):
     }
 
 
-def status(*words, standbys, node_checks=()):
+def status(*words, standbys, node_checks=(), vacancies=(), first="passing", changes=()):
     replies = {
         "/v1/status/diagnosis": {"Leader": "s1", "Findings": []},
-        "/v1/status/problems": {"Problems": [], "Standbys": standbys},
-        "/v1/internal/ui/nodes": [node("a", check("passing")), node("b", check("critical"), *node_checks)],
+        "/v1/status/problems": {"Problems": [], "Standbys": standbys, "Vacancies": vacancies},
+        "/v1/internal/ui/nodes": [node("a", check(first)), node("b", check("critical"), *node_checks)],
     }
 
     def respond(method, target, body, headers):
-        return 200, replies.get(target.partition("?")[0], {"Changes": []})
+        return 200, replies.get(target.partition("?")[0], {"Changes": changes})
 
     code, out, _, _ = run_command(["status", *words], respond)
     return code, out
@@ -51,3 +51,25 @@ def test_standby_fails_by_its_nodes_checks():
     code, out = status(standbys=[STANDBY], node_checks=[check("warning", "")])
     assert (code, "Instances: 1 passing, 1 warning\n" in out) == (0, True)
     assert status(standbys=[STANDBY], node_checks=[check("critical", "")])[0] == 1
+
+
+def failed_at(check_id, time):
+    return {"Op": "set", "CheckID": check_id, "Status": "critical", "PreviousStatus": "passing", "Time": time}
+
+
+def failing_rows(**options):
+    rows = json.loads(status("-format=json", standbys=[], **options)[1])["Failing"]
+    return [(row["Node"], row["CheckID"], row["Since"]) for row in rows]
+
+
+def test_later_failure_of_the_node_changes_neither_the_start_nor_the_reason():
+    changes = [failed_at("db-check", "2027-01-01T09:00:00Z"), failed_at("-check", "2027-01-01T09:00:00.5Z")]
+    node_checks = [check("critical", "")]
+    assert failing_rows(node_checks=node_checks, changes=changes) == [("b", "db-check", "2027-01-01T09:00:00Z")]
+    assert failing_rows(node_checks=node_checks, changes=changes[1:]) == [("b", "db-check", "")]
+
+
+def test_last_holder_comes_first_with_the_start_of_the_vacancy():
+    vacancy = {**STANDBY, "Since": "2027-01-01T08:00:00Z"}
+    rows = failing_rows(first="critical", vacancies=[vacancy], changes=[failed_at("db-check", "2027-01-01T09:00:00Z")])
+    assert rows == [("b", "db-check", "2027-01-01T08:00:00Z"), ("a", "db-check", "2027-01-01T09:00:00Z")]

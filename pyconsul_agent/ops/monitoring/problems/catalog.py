@@ -10,6 +10,7 @@ from pyconsul_agent.ops.monitoring.condition import Condition
 from pyconsul_agent.ops.monitoring.problems.check_history import is_unchecked
 from pyconsul_agent.ops.monitoring.problems.expected import SERVERS_SERVICE, ExpectationTracker
 from pyconsul_agent.ops.monitoring.problems.roles import RoleRules
+from pyconsul_agent.ops.monitoring.problems.vacancies import Vacancies
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.state.failing_instances import (
     MAINTENANCE,
@@ -36,7 +37,9 @@ class CatalogRules:
     missing, before the first pause. Every change is followed by another evaluation.
     """
 
-    def __init__(self, store: Store, expectations: ExpectationTracker, *, only_passing: bool) -> None:
+    def __init__(
+        self, store: Store, expectations: ExpectationTracker, vacancies: Vacancies, *, only_passing: bool
+    ) -> None:
         self._store = store
         self._expectations = expectations
         self._listed_services = {name.lower(): name for name in expectations.listed_services}
@@ -51,15 +54,13 @@ class CatalogRules:
         """The failing instances, once `failures` has run. A standby fails only by its node's checks."""
         self._unusable_services: set[str] = set()
         self._ephemeral_machines = {name for name, machine in self._enrolled_machines.items() if machine.retire_after_s}
-        self.excused_machines = {
+        drained_machines = {
             *(node.lower() for node, checks in self._node_checks.items() if combined_state(checks) == MAINTENANCE),
             *(name for name, machine in self._absent_by_name.items() if machine.was_drained),
-            *self._ephemeral_machines,
         }
+        self.excused_machines = drained_machines | self._ephemeral_machines
         """The machines that may be away: drained and ephemeral ones."""
-        self.roles = RoleRules(
-            store, expectations.checks, expectations.departed_holders, self.excused_machines, only_passing=only_passing
-        )
+        self.roles = RoleRules(store, expectations.checks, vacancies, drained_machines, only_passing=only_passing)
 
     def failures(self) -> Steps[list[Condition]]:
         """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""

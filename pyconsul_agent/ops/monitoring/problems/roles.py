@@ -6,13 +6,12 @@ those checks then fail in a healthy cluster. The metadata `pyconsul-role` declar
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Sequence, Set
 
 from pyconsul_agent.ops.monitoring.condition import Condition
-from pyconsul_agent.ops.monitoring.problems.check_history import ENTRIES_MAX, CheckHistory
-from pyconsul_agent.primitives.bounded import BoundedCache
+from pyconsul_agent.ops.monitoring.problems.check_history import CheckHistory
+from pyconsul_agent.ops.monitoring.problems.vacancies import Vacancies, role_key, role_of
 from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.state.failing_instances import CRITICAL, MAINTENANCE, WARNING, FailingInstance, combined_state
 from pyconsul_agent.state.keys import service_key
@@ -21,7 +20,7 @@ from pyconsul_agent.state.schema import ServiceRow
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import fold
 from pyconsul_agent.structs.health import HealthCheck
-from pyconsul_agent.structs.notifications import ROLE_META, Standby
+from pyconsul_agent.structs.notifications import Standby, Vacancy
 from pyconsul_agent.structs.slices import Steps, each_in_slices
 
 
@@ -42,11 +41,6 @@ class Candidate(Record):
     role: str
     failing_checks: Sequence[HealthCheck]
     """Its own and its node's."""
-
-    @property
-    def role_key(self) -> tuple[str, str]:
-        """Its service's lowercase name, and its role."""
-        return self.row.service.service.lower(), self.role
 
     @property
     def is_healthy(self) -> bool:
@@ -72,33 +66,6 @@ class Candidate(Record):
         return [*self.own_failures, *(check for check in agent_checks if check.status == CRITICAL)]
 
 
-class DepartedHolders:
-    """Remembers when an instance last held its role, after its drained machine has taken it out of the catalog."""
-
-    def __init__(self, history: CheckHistory, now: Callable[[], float]) -> None:
-        self._history = history
-        self._now = now
-        self._holders: BoundedCache[tuple[str, str], tuple[float, str]] = BoundedCache(ENTRIES_MAX)
-        """The time and the lowercase node, by service and role."""
-
-    def on_instance_removed(self, row: ServiceRow, checks: Sequence[HealthCheck]) -> None:
-        """Note a removed instance, with its own checks and its node's."""
-        candidate = Candidate(row, _role_of(row), checks)
-        if candidate.role and candidate.is_drained:
-            unfit_for_s = max(map(self._history.failed_for_s, candidate.disqualifying_checks), default=0.0)
-            holder = (self._now() - unfit_for_s, row.node.lower())
-            self._holders.put(candidate.role_key, max(holder, self._holders.get(candidate.role_key, holder)))
-
-    def forget(self, role_key: tuple[str, str]) -> None:
-        """Forget the departed holder of a role that has another."""
-        self._holders.pop(role_key, None)
-
-    def unfit_for_s(self, role_key: tuple[str, str], excused_machines: Set[str]) -> float:
-        """Return how long ago a machine that is still excused held a role, or infinity if none is known to have."""
-        held_at, node = self._holders.get(role_key, (-math.inf, ""))
-        return self._now() - held_at if node in excused_machines else math.inf
-
-
 class RoleRules:
     """One evaluation of the roles. It looks only at the services that have a failing instance with a role."""
 
@@ -106,21 +73,22 @@ class RoleRules:
         self,
         store: Store,
         history: CheckHistory,
-        departed: DepartedHolders,
-        excused_machines: Set[str],
+        known_vacancies: Vacancies,
+        drained_machines: Set[str],
         *,
         only_passing: bool,
     ) -> None:
         """With `only_passing`, DNS omits an instance that warns, so such an instance holds no role."""
         self._only_passing = only_passing
         self._tables = store.tables
-        self._departed = departed
-        self._excused_machines = excused_machines
+        self._known_vacancies = known_vacancies
+        self._drained_machines = drained_machines
         self._history = history
         self._failing: dict[bytes, FailingInstance] = {}
         self._excused_keys: set[bytes] = set()
         self._processes_by_node: dict[str, dict[Process, list[Candidate]]] = {}
         self.standbys: list[Standby] = []
+        self.vacancies: list[Vacancy] = []
         self.failures: list[Condition] = []
         self.maintenance: list[Condition] = []
 
@@ -132,7 +100,7 @@ class RoleRules:
             key = service_key(instance.node, instance.service_id)
             self._failing[key] = instance
             row = self._tables.services.get(key)
-            if row is not None and _role_of(row):
+            if row is not None and role_of(row):
                 services[fold(instance.service)] = instance.instance_count
 
         yield from each_in_slices(instances, note)
@@ -154,24 +122,25 @@ class RoleRules:
         checks = instance.checks if instance else ()
         if self._only_passing:
             checks = [replace(check, status=CRITICAL) for check in checks]
-        return Candidate(row, _role_of(row), checks)
+        return Candidate(row, role_of(row), checks)
 
     def _evaluate_service(self, name: bytes) -> None:
         candidates_by_role: dict[str, list[Candidate]] = defaultdict(list)
         for row in self._tables.services.iter_lookup("name", name):
-            if role := _role_of(row):
+            if role := role_of(row):
                 candidates_by_role[role].append(self._candidate(row))
         for _, candidates in sorted(candidates_by_role.items()):
             self._evaluate_role(candidates)
 
     def _evaluate_role(self, candidates: Sequence[Candidate]) -> None:
         is_held = any(candidate.is_healthy for candidate in candidates)
-        if is_held:
-            self._departed.forget(candidates[0].role_key)
-        is_drained = not is_held and self._is_holder_drained(candidates)
+        vacancy = None if is_held else self._known_vacancies.get(role_key(candidates[0].row))
+        if vacancy is not None:
+            self.vacancies.append(vacancy)
+        is_drained = not is_held and self._is_holder_drained(candidates, vacancy)
         # A sidecar inherits its instance's metadata, and fails with it. The instance's service reports the role.
         if not is_held and candidates[0].row.service.kind != "connect-proxy":
-            self._report_vacancy(candidates[0], is_drained=is_drained)
+            self._report_vacancy(candidates[0], vacancy, is_drained=is_drained)
         for candidate in candidates:
             if candidate.is_drained or not candidate.own_failures:
                 continue
@@ -183,30 +152,34 @@ class RoleRules:
                 self._excused_keys.add(service_key(row.node, row.service.id))
                 self.standbys.append(Standby(node=row.node, service_id=row.service.id, service=row.service.service))
 
-    def _is_holder_drained(self, candidates: Sequence[Candidate]) -> bool:
+    def _is_holder_drained(self, candidates: Sequence[Candidate], vacancy: Vacancy | None) -> bool:
         """Return whether maintenance explains why a role has no holder.
 
-        A drained standby must not hide the loss of the primary. So the instance that counts is the last holder: the one
-        whose own checks still pass, or failed last.
+        A drained standby must not hide the loss of the primary. So the instance that counts is the one whose own checks
+        still pass, or else the last holder.
         """
-        drained = [self._unfit_for_s(candidate) for candidate in candidates if candidate.is_drained]
-        drained.append(self._departed.unfit_for_s(candidates[0].role_key, self._excused_machines))
-        others = [self._unfit_for_s(candidate) for candidate in candidates if not candidate.is_drained]
-        return not others or min(drained) < min(others)
+        if all(candidate.is_drained for candidate in candidates):
+            return True
+        if fit := [candidate for candidate in candidates if not candidate.disqualifying_checks]:
+            return all(candidate.is_drained for candidate in fit)
+        if vacancy is None:
+            return False
+        holder = self._failing.get(service_key(vacancy.node, vacancy.service_id))
+        return holder.state == MAINTENANCE if holder else vacancy.node.lower() in self._drained_machines
 
-    def _unfit_for_s(self, candidate: Candidate) -> float:
-        return max(map(self._history.failed_for_s, candidate.disqualifying_checks), default=-math.inf)
-
-    def _report_vacancy(self, candidate: Candidate, *, is_drained: bool) -> None:
+    def _report_vacancy(self, candidate: Candidate, vacancy: Vacancy | None, *, is_drained: bool) -> None:
         name = candidate.row.service.service
         role = candidate.role
-        subject = f"{name.lower()}/{role}"
         if is_drained:
-            summary = f"Service {name} has the holder of its role {role} in maintenance."
-            self.maintenance.append(Condition("role-drained", "", summary, subject, name=name, services=(name,)))
+            kind, summary = "role-drained", f"Service {name} has the holder of its role {role} in maintenance."
         else:
-            summary = f"Service {name} has no healthy instance with the role {role}."
-            self.failures.append(Condition("role-vacant", "", summary, subject, name=name, services=(name,)))
+            kind, summary = "role-vacant", f"Service {name} has no healthy instance with the role {role}."
+        condition = Condition(kind, "", summary, f"{name.lower()}/{role}", name=name, services=(name,))
+        if vacancy is not None:
+            until = f"until {vacancy.since}" if vacancy.since else "last"
+            detail = f"{vacancy.service_id} on {vacancy.node} held the role {role} {until}: {vacancy.reason}"
+            condition = replace(condition, details=(detail,), named_nodes=(vacancy.node,))
+        (self.maintenance if is_drained else self.failures).append(condition)
 
     def _report_process(self, candidate: Candidate, registrations: Sequence[Candidate]) -> None:
         """Report a process that holds none of its roles, unless its machine has failed or it is still starting."""
@@ -236,7 +209,7 @@ class RoleRules:
         if row.node not in self._processes_by_node:
             processes = self._processes_by_node[row.node] = defaultdict(list)
             for other in self._tables.services.scan(service_key(row.node, "")):
-                if _role_of(other):
+                if role_of(other):
                     processes[self._process_of(other)].append(self._candidate(other))
         return self._processes_by_node[row.node][self._process_of(row)]
 
@@ -245,10 +218,6 @@ class RoleRules:
         node = self._tables.nodes.get(fold(row.node))
         address = service.address or (node.address if node else "")
         return Process(row.node, address, service.port, "" if service.port else service.service.lower())
-
-
-def _role_of(row: ServiceRow) -> str:
-    return (row.service.meta or {}).get(ROLE_META, "")
 
 
 def _holds_no_role(registrations: Sequence[Candidate]) -> bool:

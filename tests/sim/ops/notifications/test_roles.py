@@ -2,9 +2,13 @@
 
 import asyncio
 import json
+from datetime import datetime
+from unittest.mock import patch
 
 import pytest
 
+from pyconsul_agent.ops.monitoring.problems.vacancies import WRITES_BURST, WRITES_PER_S
+from pyconsul_agent.server.metadata_tables import VACANCIES
 from tests.sim.alerts_support import in_office, on_one_server
 from tests.support.acl_cluster import API, simulate
 
@@ -200,6 +204,8 @@ def test_health_summary_has_the_roles_that_a_reader_of_services_and_nodes_may_se
         summary = await api.ok("GET /v1/internal/ui/health-summary", token=secret)
         assert summary["Standbys"] == []
         assert [(row["Summary"], row["Details"]) for row in summary["RoleProblems"]] == [(NO_PRIMARY, [])]
+        (vacancy,) = summary["Vacancies"]
+        assert (vacancy["Node"], vacancy["ServiceID"], vacancy["Reason"], bool(vacancy["Since"])) == ("", "", "", True)
 
     with_database(scenario)
 
@@ -253,5 +259,112 @@ def test_instance_that_warns_holds_its_role_only_if_dns_returns_it(only_passing)
 
         assert await problems_with("passing", "warning") == (False, only_passing)
         assert await problems_with("warning", "warning") == (only_passing, 0)
+
+    simulate(scenario)
+
+
+async def vacancy_at(office, node):
+    """The last holder's node, the reason, and the Unix time, as this agent lists them."""
+    (row,) = (await office.ok(node, "GET /v1/status/problems"))["Vacancies"]
+    return row["Node"], row["Reason"], datetime.fromisoformat(row["Since"]).timestamp()
+
+
+def test_every_server_and_the_alert_name_the_first_failure_whatever_restarts_afterwards():
+    async def scenario(office):
+        site = office.site
+        for node, status in ((office.n4, "passing"), (office.n5, "critical")):
+            service = {"Name": "pg", "Meta": {"pyconsul-role": "primary"}, "Check": {"TTL": "10h", "Status": status}}
+            await office.ok(node, "PUT /v1/agent/service/register", service)
+        await asyncio.sleep(5)
+        await office.set(office.n4, "pg", "fail")
+        failed_at = site.now
+        await office.until_sent(1)
+        expected = await vacancy_at(office, office.n5)
+        assert expected == ("n4", "disk full", pytest.approx(failed_at, abs=1))
+        since = (await office.ok(office.n5, "GET /v1/status/problems"))["Vacancies"][0]["Since"]
+        assert office.messages[0]["Details"][0] == f"pg on n4 held the role primary until {since}: disk full"
+
+        await office.n5.leave()
+        office.n5.start()
+        await site.serving(office.n5)
+        await office.n4.leave()
+        for server in office.servers:
+            await server.stop()
+            server.start()
+            await site.serving(server)
+        assert [await vacancy_at(office, server) for server in office.servers] == [expected] * 3
+
+    in_office(scenario)
+
+
+def test_vacancy_that_the_leader_had_no_time_to_store_survives_its_crash():
+    async def scenario(office):
+        office.n1 = office.n5
+        db = await Database(office).start()
+        await asyncio.sleep(5)
+        leader = office.site.cluster.leader
+        await db.set_node_check("a", "disk")
+        failed_at = office.site.now
+        assert VACANCIES.values(leader.server.monitoring.store.tables) == []
+        await leader.stop()
+        await office.site.serving(office.n5)
+        assert await vacancy_at(office, office.n5) == ("a", "(no output)", pytest.approx(failed_at, abs=1))
+
+    in_office(scenario)
+
+
+def test_next_holder_replaces_the_last_and_a_role_that_was_never_held_has_none():
+    async def scenario(db, office):
+        await db.register("c", "backup", "critical")
+        assert "Vacancies" not in await db.listed()
+        await office.ok(office.n1, "PUT /v1/catalog/deregister", {"Node": "a"})
+        await asyncio.sleep(20)
+        assert (await vacancy_at(office, office.n1))[:2] == ("a", "it was deregistered")
+        await db.become("b", "primary")
+        await db.become("b", "replica")  # before the leader has deleted the stored vacancy
+        assert await vacancy_at(office, office.n1) == ("b", "(no output)", pytest.approx(office.site.now, abs=1))
+
+    with_database(scenario)
+
+
+def test_restore_keeps_the_present_vacancy():
+    async def scenario(db, office):
+        await db.become("a", "replica")
+        await asyncio.sleep(5)
+        snapshot = await office.site.snapshot()
+        await db.become("b", "primary")
+        await db.become("b", "replica")
+        await asyncio.sleep(5)
+        await office.ok(office.n1, "PUT /v1/snapshot", snapshot)
+        await asyncio.sleep(5)
+        assert (await vacancy_at(office, office.n1))[0] == "b"
+
+    with_database(scenario)
+
+
+def test_quiet_roles_write_nothing_and_flapping_ones_a_bounded_amount():
+    async def scenario(site):
+        api = await site.server()
+
+        async def report(node, status):
+            service = {"Service": "db", "Meta": {"pyconsul-role": "primary"}}
+            check = {"Name": "primary", "ServiceID": "db", "Status": status}
+            await api.ok(
+                "PUT /v1/catalog/register", {"Node": node, "Address": "10.1.0.1", "Service": service, "Check": check}
+            )
+
+        with (
+            patch.object(VACANCIES, "put", wraps=VACANCIES.put) as put,
+            patch.object(VACANCIES, "delete", wraps=VACANCIES.delete) as delete,
+        ):
+            await report("a", "passing")
+            await report("b", "critical")
+            await asyncio.sleep(60)
+            assert put.call_count + delete.call_count == 0
+            for status in ("critical", "passing") * 150:
+                await report("a", status)
+                await asyncio.sleep(2)
+            assert WRITES_BURST < put.call_count + delete.call_count <= 2 * (WRITES_BURST + 600 * WRITES_PER_S)
+        assert VACANCIES.values(site.cluster.leader.server.monitoring.store.tables) == []
 
     simulate(scenario)

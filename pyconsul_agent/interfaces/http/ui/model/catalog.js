@@ -97,7 +97,10 @@ export function matcher(search) {
 
 /** Critical checks first, and among equals the latest change. @param {Check} one @param {Check} other */
 export function byUrgency(one, other) {
-  return (
-    WORST_FIRST.indexOf(healthOf(one)) - WORST_FIRST.indexOf(healthOf(other)) || other.ModifyIndex - one.ModifyIndex
-  );
+  return byStatus(one, other) || other.ModifyIndex - one.ModifyIndex;
+}
+
+/** @param {Check} one @param {Check} other */
+export function byStatus(one, other) {
+  return WORST_FIRST.indexOf(healthOf(one)) - WORST_FIRST.indexOf(healthOf(other));
 }

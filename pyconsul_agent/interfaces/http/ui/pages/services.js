@@ -95,7 +95,7 @@ export function servicesPage(page) {
           ),
         ),
         h("p", { class: "unseen", role: "status", key: "count" }, count(shown.length, "service")),
-        shown.length ? rows.show(shown, wanted.sort) : nothing(all.length, wanted.search, seesAll),
+        shown.length ? rows.show(shown, wanted.sort) : nothing(fleetOf(source), wanted.search),
       ];
     }),
   ];
@@ -116,13 +116,19 @@ function serviceRow(service) {
   };
 }
 
-/** @param {number} all @param {string} search @param {boolean} seesAll */
-function nothing(all, search, seesAll) {
-  if (!all)
+/** @param {import("../model/fleet.js").Fleet} fleet @param {string} search */
+function nothing({ listed, seesAll, troubledNodes }, search) {
+  if (!listed.length)
     return emptyList(
       "No services yet",
       "A service appears here as soon as an agent registers it, from a config file or with PUT /v1/agent/service/register.",
       !seesAll,
+    );
+  if (!search && troubledNodes)
+    return empty(
+      "No service needs attention by itself",
+      "An instance on a failing node counts as that node's problem, as long as its service has a healthy one left.",
+      h("a", { href: `${to("nodes")}?health=trouble` }, `See the ${count(troubledNodes, "failing node")}`),
     );
   return empty(
     "No service matches",

@@ -48,18 +48,6 @@ export function rulingView(row) {
   );
 }
 
-/** The holder of a role that is no longer registered. @param {import("../model/journal.js").Departure} departure */
-export function departureView({ removal: { ServiceID = "", Node, at } }) {
-  const name = h("b", null, `${shortID(ServiceID)} on ${Node}`);
-  return h(
-    "p",
-    { class: "output", key: "departed" },
-    name,
-    "  held the role last, and was deregistered at ",
-    timeView(at),
-  );
-}
-
 /** What was changed, as a link to its page. @param {Change} change */
 export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, ServiceID, Type = "", Name = "", ID = "" }) {
   const link = (/** @type {string} */ href, /** @type {string | undefined} */ text) => h("a", { href }, text);

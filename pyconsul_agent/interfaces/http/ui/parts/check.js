@@ -40,6 +40,18 @@ export function checkLine(check, instance, { isNamed = false } = {}) {
   );
 }
 
+/** The last holder of a vacant role, and why it lost the role. @param {import("../model/types.js").Vacancy} vacancy */
+export function holderLine({ ServiceID, Node, Role, Reason }) {
+  const reason = withoutPasswords(Reason);
+  return h(
+    "p",
+    { key: `holder ${Role}`, class: "output", title: reason },
+    Node
+      ? [h("b", null, `${shortID(ServiceID)} on ${Node}`), `  last ${Role}: `, reason.replace(ASKED, "")]
+      : `The last ${Role} is on a node that your token may not read.`,
+  );
+}
+
 /**
  * @param {import("../model/types.js").Check} check
  * @param {import("../model/journal.js").Journal} journal
