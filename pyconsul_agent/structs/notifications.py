@@ -47,6 +47,8 @@ class Receiver(Record, kw_only=True):
     """The minimum severity that is sent to this receiver."""
     services: tuple[str, ...] = ()
     """If set, the receiver is notified only about these services and about failed nodes that run one of them."""
+    ui_url: str = ""
+    """The address of the web interface that messages link to, with a final slash. Empty for no links."""
     twin: int = 0
     """The number of earlier receivers that have the same name, URL, format and filters."""
 

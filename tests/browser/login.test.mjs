@@ -231,3 +231,29 @@ browse("the page asks before an edit hides every name from DNS, and the overview
   await edit(policy.Rules);
   await until(async () => (await stored()).Rules === policy.Rules, "the correction needs no question");
 });
+
+for (const [what, path, reason] of [
+  ["service", "services/paged/instances", "connection refused"],
+  ["machine", "nodes/paged-host/health-checks", "disk full"],
+])
+  browse(`an alert's link to a ${what} leads through the login to the reason`, async (page) => {
+    const Checks = [
+      { Name: "port", ServiceID: "paged", Status: "critical", Output: "connection refused" },
+      { Name: "disk", Status: "warning", Output: "disk full" },
+    ];
+    const registration = { Node: "paged-host", Address: "10.0.0.9", Service: { Service: "paged" }, Checks };
+    await manage("catalog/register", "PUT", registration);
+    await page.goto(`${secured}/ui/dc1/${path}`);
+    await button(page.locator("main .empty"), "Log in with a token").click();
+    await enter(page, management);
+    await page.getByText(reason).first().waitFor();
+    assert.equal(page.url(), `${secured}/ui/dc1/${path}`);
+  });
+
+browse("the page of a machine that has left the catalog says what its alert says", async (page) => {
+  const texts = { Kind: "node", Name: "gone", Severity: "warning", Summary: "Node gone has left the cluster." };
+  const problem = { ...texts, Action: "Start its agent.", Details: [], Services: [], Missing: [], HasChecks: false };
+  await page.route("**/v1/status/problems*", (route) => route.fulfill({ json: { Problems: [problem] } }));
+  await visit(page, "nodes/gone/health-checks");
+  await page.getByRole("region", { name: "What is wrong" }).getByText(texts.Summary).waitFor();
+});

@@ -240,8 +240,10 @@ def test_raft_protocol_other_than_3_is_refused():
         load_options({"raft_protocol": 2})
 
 
-TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file", "heartbeat.interval"}
-"""`pid_file` needs a real process (test_dev_and_files.py), and test_problems.py times the heartbeat."""
+TESTED_SEPARATELY = {*OF_A_FOUNDER, "raft_protocol", "pid_file", "heartbeat.interval", "ui_config.external_url"}
+"""`pid_file` needs a real process (test_dev_and_files.py), test_problems.py times the heartbeat, and
+test_links.py follows `ui_config.external_url`.
+"""
 
 
 def outcome(look, options):

@@ -250,7 +250,14 @@ class Channel:
         """Send a test message, and return the response. Raises DeliveryError."""
         sender = self._sender
         incident = self._new_incident(problem)
-        message = render(self.receiver.format, TEST, incident, datacenter=sender.datacenter, sender=sender.name)
+        message = render(
+            self.receiver.format,
+            TEST,
+            incident,
+            datacenter=sender.datacenter,
+            sender=sender.name,
+            ui_url=self.receiver.ui_url,
+        )
         return await self._post(message)
 
     async def _post(self, message: Message) -> str:
@@ -293,7 +300,9 @@ class Channel:
     async def _deliver(self, outbox: Outbox, pending: Sequence[Incident]) -> None:
         sender = self._sender
         is_in_memory = pending[0] is self.write_outage
-        message, count = render_waiting(self.receiver.format, pending, datacenter=sender.datacenter, sender=sender.name)
+        message, count = render_waiting(
+            self.receiver.format, pending, datacenter=sender.datacenter, sender=sender.name, ui_url=self.receiver.ui_url
+        )
         try:
             await self._post(message)
         except DeliveryError as error:

@@ -23,6 +23,7 @@ from pyconsul_agent.ops.monitoring.notifications.channel import Sender
 from pyconsul_agent.ops.monitoring.notifications.dispatcher import Dispatcher
 from pyconsul_agent.ops.monitoring.notifications.heartbeat import HEARTBEAT_TASK, Heartbeat
 from pyconsul_agent.ops.monitoring.notifications.last_message import FatalErrorNotifier
+from pyconsul_agent.ops.monitoring.notifications.links import interface_url
 from pyconsul_agent.ops.monitoring.notifications.messages import Message
 from pyconsul_agent.ops.monitoring.problems.monitor import ProblemMonitor
 from pyconsul_agent.primitives.record import replace
@@ -170,6 +171,7 @@ def configured_receivers(options: Options) -> list[Receiver]:
             after_s=block.after,
             severity=block.severity,
             services=block.services,
+            ui_url=interface_url(options.ui_config.external_url, options.ui_config.content_path),
         )
         identity = (receiver.name, receiver.settings_id)
         receivers.append(replace(receiver, twin=twins[identity]))

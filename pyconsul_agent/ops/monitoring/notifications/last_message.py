@@ -95,7 +95,14 @@ class FatalErrorNotifier:
         notified_receivers = []
 
         async def post(receiver: Receiver) -> None:
-            message = render(receiver.format, status, incident, datacenter=sender.datacenter, sender=sender.name)
+            message = render(
+                receiver.format,
+                status,
+                incident,
+                datacenter=sender.datacenter,
+                sender=sender.name,
+                ui_url=receiver.ui_url,
+            )
             try:
                 async with timeout(SEND_TIMEOUT_S):
                     await sender.post(receiver, message)

@@ -2,7 +2,7 @@
 
 Names and check output are untrusted, because any client that can register a service controls them. They appear only in
 the body, as plain text, and anything that a chat application would turn into a mention, a link or markup is
-neutralized.
+neutralized. The only link is ours, and names are encoded in it.
 """
 
 from __future__ import annotations
@@ -11,13 +11,14 @@ import hashlib
 import json
 from collections.abc import Sequence
 
+from pyconsul_agent.ops.monitoring.notifications.links import page_url
 from pyconsul_agent.primitives import patterns
 from pyconsul_agent.primitives.record import Record
 from pyconsul_agent.structs.diagnosis import CRITICAL
 from pyconsul_agent.structs.notifications import FIRING, RESOLVED, Incident
 
 TEXT_BYTES_MAX = {"slack": 1800, "ntfy": 2800}
-"""The maximum size of a message's text, without its last line.
+"""The maximum size of a message's text and links, without the line that names the incident.
 
 Discord's Slack-compatible endpoint allows 2,000 characters, and ntfy turns a body over 4,096 bytes into an attachment.
 """
@@ -35,11 +36,14 @@ class Message(Record):
     body: bytes
 
 
-def render(message_format: str, status: str, incident: Incident, *, datacenter: str, sender: str) -> Message:
+def render(
+    message_format: str, status: str, incident: Incident, *, datacenter: str, sender: str, ui_url: str = ""
+) -> Message:
     """Return the message about an incident. `status` is `FIRING`, `RESOLVED` or `TEST`."""
     problem = incident.problem
     word, summary, details = _message_parts(status, incident)
     message_id = _message_id(status, incident)
+    link = page_url(ui_url, datacenter, problem)
     if message_format == "json":
         document = {
             "ID": message_id,
@@ -56,19 +60,21 @@ def render(message_format: str, status: str, incident: Incident, *, datacenter: 
             "ResolvedAt": incident.resolved_at if status == RESOLVED else "",
             "Datacenter": datacenter,
             "Sender": sender,
+            "URL": link,
         }
         return Message((("Idempotency-Key", message_id), JSON_CONTENT_TYPE_HEADER), json.dumps(document).encode())
     text = _escape_lines(message_format, [f"{word.upper()} in {datacenter}: {summary}", *details])
     footer = f"\nSince {incident.since}, incident {incident.id}"
-    return _text_message(message_format, word, message_id, _truncate(text, TEXT_BYTES_MAX[message_format]) + footer)
+    text = _truncate(text, TEXT_BYTES_MAX[message_format] - len(link)) + footer
+    return _text_message(message_format, word, message_id, [(text, link)])
 
 
 def render_waiting(
-    message_format: str, incidents: Sequence[Incident], *, datacenter: str, sender: str
+    message_format: str, incidents: Sequence[Incident], *, datacenter: str, sender: str, ui_url: str = ""
 ) -> tuple[Message, int]:
     """Return the next message for these incidents, and how many of them it covers. Only texts are combined."""
     first_incident = incidents[0]
-    parts: list[str] = []
+    parts: list[tuple[str, str]] = []
     size = 0
     if message_format != "json":
         for incident in incidents:
@@ -78,18 +84,18 @@ def render_waiting(
                 lines += [f"  {detail[:COMBINED_DETAIL_CHARACTERS]}" for detail in incident.problem.details[:1]]
                 lines += [f"  {details[-1]}"] if incident.problem.action else []
             part = _escape_lines(message_format, lines)
-            size += len(part.encode()) + 1
+            link = page_url(ui_url, datacenter, incident.problem)
+            size += len(_with_link(part, link).encode()) + 1
             if size > TEXT_BYTES_MAX[message_format]:
                 break
-            parts.append(part)
+            parts.append((part, link))
     if len(parts) < 2:
-        return render(
-            message_format, first_incident.waiting_status, first_incident, datacenter=datacenter, sender=sender
-        ), 1
+        status = first_incident.waiting_status
+        return render(message_format, status, first_incident, datacenter=datacenter, sender=sender, ui_url=ui_url), 1
     ids = " ".join(_message_id(incident.waiting_status, incident) for incident in incidents[: len(parts)])
     message_id = hashlib.sha256(ids.encode()).hexdigest()[:32]
     return _text_message(
-        message_format, _message_parts(first_incident.waiting_status, first_incident)[0], message_id, "\n".join(parts)
+        message_format, _message_parts(first_incident.waiting_status, first_incident)[0], message_id, parts
     ), len(parts)
 
 
@@ -108,13 +114,14 @@ def _message_id(status: str, incident: Incident) -> str:
     return f"{incident.id}-{incident.problem.severity}{f'-{incident.updates}' if incident.updates else ''}"
 
 
-def _text_message(message_format: str, word: str, message_id: str, text: str) -> Message:
+def _text_message(message_format: str, word: str, message_id: str, parts: Sequence[tuple[str, str]]) -> Message:
+    """Return the message for the texts of some incidents, each with its link or an empty string."""
     key = ("Idempotency-Key", message_id)
+    text = "\n".join(_with_link(part, link) for part, link in parts)
     if message_format == "slack":
-        section = {"type": "section", "text": {"type": "plain_text", "text": text, "emoji": False}}
         slack_payload = {
             "text": text,
-            "blocks": [section],
+            "blocks": _slack_blocks(parts),
             "mrkdwn": False,
             "unfurl_links": False,
             "unfurl_media": False,
@@ -123,6 +130,18 @@ def _text_message(message_format: str, word: str, message_id: str, text: str) ->
     priority = "high" if word == CRITICAL else "default"
     headers = (key, ("Content-Type", "text/plain; charset=utf-8"), ("Title", f"Consul: {word}"), ("Priority", priority))
     return Message(headers, text.encode())
+
+
+def _with_link(text: str, link: str) -> str:
+    return f"{text}\n{link}" if link else text
+
+
+def _slack_blocks(parts: Sequence[tuple[str, str]]) -> list[dict[str, object]]:
+    """Return the texts as plain text. Slack makes no link of that, so the links follow in a block of their own."""
+    texts: list[object] = [{"type": "plain_text", "text": "\n".join(text for text, _ in parts), "emoji": False}]
+    if links := "\n".join(f"<{link}>" for _, link in parts if link):
+        texts.append({"type": "mrkdwn", "text": links, "verbatim": True})
+    return [{"type": "section", "text": text} for text in texts]
 
 
 def _escape_lines(message_format: str, lines: Sequence[str]) -> str:

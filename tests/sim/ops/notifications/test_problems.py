@@ -10,7 +10,7 @@ from pyconsul_agent.ops.monitoring.notifications.incidents import FILE_NAME
 from pyconsul_agent.ops.monitoring.notifications.last_message import RESOLVE_AFTER_S
 from pyconsul_agent.ops.monitoring.problems.expected import CRASH_LOOP_RUNS, STABLE_RUN_S
 from pyconsul_agent.server.metadata_tables import MACHINES, SERVER_COUNT
-from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office
+from tests.sim.alerts_support import HEARTBEAT_INTERVAL_S, URL, in_office, on_one_server
 from tests.sim.enrollment_support import DATA_DIR, ROUTES, simulate
 from tests.support import acl_cluster
 from tests.support.acl_cluster import API
@@ -554,3 +554,22 @@ def test_server_unable_to_track_missing_services_is_listed_as_problem(monkeypatc
         assert problem["Severity"] == "unknown" and problem["Summary"].endswith("leads: old.")
 
     acl_cluster.simulate(scenario)
+
+
+@pytest.mark.heavy
+def test_messages_link_to_their_pages_once_the_address_is_reloaded():
+    async def scenario(office):
+        await office.register(office.n1, "web", "critical")
+        await office.set(office.n1, "web", "fail")
+        await office.until_sent(1)
+        office.n1.flags["ui_config"] = {"external_url": "https://consul.example.com"}
+        await office.ok(office.n1, "PUT /v1/agent/reload")
+        await office.set(office.n1, "web", "pass")
+        await office.until_sent(2)
+        link = "https://consul.example.com/ui/dc1/services/web/instances"
+        assert [(message["Status"], message["URL"]) for message in office.messages] == [
+            ("firing", ""),
+            ("resolved", link),
+        ]
+
+    on_one_server(scenario, {"services": ["web"]})

@@ -8,6 +8,8 @@ import { sinceView } from "../parts/since.js";
 
 /** @typedef {import("../model/types.js").Finding} Finding */
 
+export const DIAGNOSIS = "/v1/status/diagnosis";
+
 /** The rest is folded, so that the services stay in sight. */
 const SHOWN_MAX = 4;
 
@@ -45,14 +47,14 @@ export function asFindings(problems) {
     }));
 }
 
-/** @param {Finding[]} findings */
-export function agentFindingsView(findings) {
+/** @param {Finding[]} findings @param {string} [title] */
+export function agentFindingsView(findings, title = "The cluster") {
   return (
     findings.length > 0 &&
     h(
       "section",
       { class: "agent-findings", "aria-labelledby": "cluster", key: "agent-findings" },
-      h("h2", { id: "cluster" }, "The cluster"),
+      h("h2", { id: "cluster" }, title),
       h("ul", null, findings.slice(0, SHOWN_MAX).map(findingLine)),
       findings.length > SHOWN_MAX &&
         h(

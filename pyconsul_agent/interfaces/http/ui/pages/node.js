@@ -3,6 +3,7 @@
 import { url } from "../core/api.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
+import { oncePerMachine } from "../model/absences.js";
 import { byUrgency } from "../model/catalog.js";
 import { distancesFrom } from "../model/distance.js";
 import { fleetOf, SUMMARY, withSidecar } from "../model/fleet.js";
@@ -10,6 +11,7 @@ import { healthOf, instanceHealth, tally, WORST_FIRST } from "../model/health.js
 import { Journal } from "../model/journal.js";
 import { ownerOf, removeNode } from "../model/manage.js";
 import { MEMBERS, releaseOf } from "../model/members.js";
+import { knownProblems } from "../model/problems.js";
 import { may } from "../model/rights.js";
 import { isHome, SELF } from "../model/self.js";
 import { count } from "../model/words.js";
@@ -24,8 +26,9 @@ import { pageHead } from "../parts/page-head.js";
 import { Runs, unknownMark, unknownWord } from "../parts/runs.js";
 import { sessionLines } from "../parts/sessions.js";
 import { sinceView } from "../parts/since.js";
-import { hiddenNote, whenFound } from "../parts/states.js";
+import { hiddenNote, whenFound, whenThere } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
+import { agentFindingsView, asFindings, DIAGNOSIS } from "./agent-findings.js";
 
 /**
  * @typedef {import("../model/types.js").Member} Member
@@ -47,101 +50,119 @@ export function nodePage(page) {
   const state = {};
   const ofNode = new Runs(page, `node=${encodeURIComponent(name)}`);
 
+  const diagnosis = page.watch(DIAGNOSIS, { every: 5000 });
+
+  /** What an alert about this machine says, unless its checks show that. The machine may have left the catalog. */
+  const reported = () => {
+    /** @type {import("../model/types.js").Finding[]} */
+    const all = (isHome(agent.data) && !diagnosis.error && diagnosis.data?.Findings) || [];
+    const { findings, problems } = oncePerMachine(
+      all.filter((finding) => finding.Node === name),
+      knownProblems().filter((problem) => problem.Kind === "node" && problem.Name === name),
+      fleetOf(summary),
+    );
+    return agentFindingsView([...findings, ...asFindings(problems)], "What is wrong");
+  };
+
   const up = { href: to("nodes"), label: "Nodes" };
+  const whileMissing = () => [pageHead({ up, title: name }), reported(), whenThere(node, () => null)];
   return () => [
-    whenFound(
-      node,
-      { up, title: name },
-      () => {
-        /** @type {NodeDump} */
-        const { Checks, Services, Address, Meta, ID } = node.data;
-        const own = Checks.filter((check) => !check.ServiceID).sort(byUrgency);
-        const health = instanceHealth(own);
-        const owner = ownerOf(name, Checks, agent.data);
-        const runs = owner === "external" ? ofNode : undefined;
-        const member =
-          isHome(agent.data) && members.data?.find((/** @type {Member} */ candidate) => candidate.Name === name);
-        return [
-          pageHead({
-            up,
-            title: name,
-            about: h(
-              "span",
-              { class: "health-line" },
-              runs?.isUnknown(own) ? unknownWord() : healthWord(health),
-              copyable(Address, "the address"),
-              member && releaseOf(member),
-            ),
-            actions: may("node", name) && [
-              maintenanceButton({ node: name, address: Address }, owner, own),
-              health === "critical" &&
-                owner !== "own" &&
-                (owner !== "elsewhere" || may("operator")) &&
-                h(
-                  "button",
-                  {
-                    type: "button",
-                    key: "remove",
-                    class: "danger",
-                    onclick: () => void forget(name, owner, Services.length),
-                  },
-                  "Remove this node",
+    node.data === null
+      ? whileMissing()
+      : whenFound(
+          node,
+          { up, title: name },
+          () => {
+            /** @type {NodeDump} */
+            const { Checks, Services, Address, Meta, ID } = node.data;
+            const own = Checks.filter((check) => !check.ServiceID).sort(byUrgency);
+            const health = instanceHealth(own);
+            const owner = ownerOf(name, Checks, agent.data);
+            const runs = owner === "external" ? ofNode : undefined;
+            const member =
+              isHome(agent.data) && members.data?.find((/** @type {Member} */ candidate) => candidate.Name === name);
+            return [
+              pageHead({
+                up,
+                title: name,
+                about: h(
+                  "span",
+                  { class: "health-line" },
+                  runs?.isUnknown(own) ? unknownWord() : healthWord(health),
+                  copyable(Address, "the address"),
+                  member && releaseOf(member),
                 ),
-            ],
-          }),
-          !fleetOf(summary).seesAllServices && hiddenNote("services"),
-          h(
-            "div",
-            { class: "with-side", key: "body" },
-            h(
-              "div",
-              { class: "sections" },
+                actions: may("node", name) && [
+                  maintenanceButton({ node: name, address: Address }, owner, own),
+                  health === "critical" &&
+                    owner !== "own" &&
+                    (owner !== "elsewhere" || may("operator")) &&
+                    h(
+                      "button",
+                      {
+                        type: "button",
+                        key: "remove",
+                        class: "danger",
+                        onclick: () => void forget(name, owner, Services.length),
+                      },
+                      "Remove this node",
+                    ),
+                ],
+              }),
+              reported(),
+              !fleetOf(summary).seesAllServices && hiddenNote("services"),
               h(
-                "section",
-                { "aria-labelledby": "checks" },
-                h("h2", { id: "checks" }, "Health checks"),
-                runs?.nodeView(),
-                own.length
-                  ? h(
-                      "ul",
-                      { class: "checks" },
-                      own.map((check) => checkView(check, journal, { runs })),
-                    )
-                  : h("p", { class: "soft" }, "This node has no checks of its own."),
-              ),
-              timelineView({ journal, checks: fleetOf(summary).marked(Checks), state, redraw: page.redraw }),
-              servicesView(node.data, fleetOf(summary), journal, runs),
-            ),
-            h(
-              "aside",
-              null,
-              distanceView(name, coordinates.data ?? []),
-              h(
-                "section",
-                { "aria-labelledby": "sessions" },
-                h("h2", { id: "sessions" }, "Lock sessions"),
-                sessionLines(sessions),
-              ),
-              Boolean(ID || Object.values(Meta ?? {}).some(Boolean)) &&
+                "div",
+                { class: "with-side", key: "body" },
                 h(
-                  "section",
-                  { "aria-labelledby": "meta" },
-                  h("h2", { id: "meta" }, "About"),
+                  "div",
+                  { class: "sections" },
                   h(
-                    "dl",
-                    { class: "facts tight" },
-                    Object.entries(Meta ?? {})
-                      .filter(([, value]) => value)
-                      .map(([key, value]) => [h("dt", { key }, key), h("dd", { key: `${key} value` }, value)]),
-                    ID && [h("dt", null, "ID"), h("dd", null, h("code", null, ID))],
+                    "section",
+                    { "aria-labelledby": "checks" },
+                    h("h2", { id: "checks" }, "Health checks"),
+                    runs?.nodeView(),
+                    own.length
+                      ? h(
+                          "ul",
+                          { class: "checks" },
+                          own.map((check) => checkView(check, journal, { runs })),
+                        )
+                      : h("p", { class: "soft" }, "This node has no checks of its own."),
                   ),
+                  timelineView({ journal, checks: fleetOf(summary).marked(Checks), state, redraw: page.redraw }),
+                  servicesView(node.data, fleetOf(summary), journal, runs),
                 ),
-            ),
-          ),
-        ];
-      },
-      agent,
-    ),
+                h(
+                  "aside",
+                  null,
+                  distanceView(name, coordinates.data ?? []),
+                  h(
+                    "section",
+                    { "aria-labelledby": "sessions" },
+                    h("h2", { id: "sessions" }, "Lock sessions"),
+                    sessionLines(sessions),
+                  ),
+                  Boolean(ID || Object.values(Meta ?? {}).some(Boolean)) &&
+                    h(
+                      "section",
+                      { "aria-labelledby": "meta" },
+                      h("h2", { id: "meta" }, "About"),
+                      h(
+                        "dl",
+                        { class: "facts tight" },
+                        Object.entries(Meta ?? {})
+                          .filter(([, value]) => value)
+                          .map(([key, value]) => [h("dt", { key }, key), h("dd", { key: `${key} value` }, value)]),
+                        ID && [h("dt", null, "ID"), h("dd", null, h("code", null, ID))],
+                      ),
+                    ),
+                ),
+              ),
+            ];
+          },
+          agent,
+        ),
   ];
 }
 
