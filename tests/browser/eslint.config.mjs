@@ -1,6 +1,7 @@
 /** Rules for the web interface's modules. Types, and names that do not exist, are the business of `tsc`. */
 
 export default [
+  { ignores: ["**/diff.min.js"] },
   {
     files: ["**/*.js", "**/*.mjs"],
     linterOptions: { reportUnusedDisableDirectives: "error" },

@@ -2,7 +2,19 @@
 
 import assert from "node:assert/strict";
 import { readFile } from "node:fs/promises";
-import { accessible, ask, browse, deregister, MARKUP, open, register, save, settled, visit } from "./browser.mjs";
+import {
+  accessible,
+  ask,
+  browse,
+  deregister,
+  MARKUP,
+  open,
+  register,
+  save,
+  settled,
+  until,
+  visit,
+} from "./browser.mjs";
 
 /** When the journal says that a check last changed, as a page's `datetime` has it. */
 async function changedAt(service, status) {
@@ -260,8 +272,12 @@ browse("behind a thousand changes of other checks, the time is still found", asy
 });
 
 browse("a diff keeps every line of both texts, in order, and changes no more than it must", async () => {
-  const source = await readFile(new URL("../../pyconsul_agent/interfaces/http/ui/model/diff.js", import.meta.url));
-  const { diffLines } = await import(`data:text/javascript;base64,${source.toString("base64")}`);
+  const load = async (name) => {
+    const source = await readFile(new URL(`../../pyconsul_agent/interfaces/http/ui/${name}`, import.meta.url));
+    return import(`data:text/javascript;base64,${source.toString("base64")}`);
+  };
+  await load("diff.min.js");
+  const { diffLines } = await load("model/diff.js");
   const without = (lines, kind) =>
     lines
       .filter((line) => line.kind !== kind)
@@ -280,3 +296,26 @@ browse("a diff keeps every line of both texts, in order, and changes no more tha
     "rassra",
   );
 });
+
+browse(
+  "two distant edits of a large value are two lines, and a comparison that takes too long says so",
+  async (page) => {
+    const lines = Array.from({ length: 30_000 }, (_, number) => String(number));
+    await ask("/v1/kv/trial/long", "PUT", lines.join("\n"));
+    await visit(page, "kv/trial/long/edit");
+    const preview = async (edited) => {
+      await page.locator("main textarea").evaluate((field, value) => {
+        field.value = value;
+        field.dispatchEvent(new Event("input", { bubbles: true }));
+      }, edited.join("\n"));
+      await page.getByRole("button", { name: "Save" }).click();
+    };
+    await preview(lines.with(100, "early").with(29_000, "late"));
+    await page.getByText("2 lines removed, 2 added").waitFor();
+    await page.getByRole("button", { name: "Cancel" }).click();
+    await preview(lines.toReversed());
+    await page.getByText("The values differ in too many lines to be compared.").waitFor();
+    await page.getByRole("button", { name: "Store the change" }).click();
+    await until(async () => (await ask("/v1/kv/trial/long?raw")).startsWith("29999"), "it is stored nevertheless");
+  },
+);

@@ -87,7 +87,7 @@ browse(
     await open(page, "services");
     await page.locator(".rows .row").first().waitFor();
     const paths = files.map((request) => new URL(request.url()).pathname);
-    assert.deepEqual(paths.sort(), ["/ui/app.js", "/ui/dc1/services", "/ui/style.css"]);
+    assert.deepEqual(paths.sort(), ["/ui/app.js", "/ui/dc1/services", "/ui/diff.min.js", "/ui/style.css"]);
   },
   {},
 );

@@ -43,7 +43,7 @@ SUITE = sorted({path.name for path in TESTS.glob("*.test.mjs")} - {OUTAGE})
 SOURCES = {
     "types": ["tsc", "-p", TESTS],
     "lint": ["eslint", "-c", TESTS / "eslint.config.mjs", UI, TESTS],
-    "format": ["prettier", "--print-width=120", "--check", f"{UI}/**/*.{{js,css}}", f"{TESTS}/*.mjs"],
+    "format": ["prettier", "--print-width=120", "--check", f"{UI}/**/*.{{js,css}}", f"{TESTS}/*.mjs", "!**/*.min.js"],
 }
 
 
@@ -88,6 +88,14 @@ def variables(request, chromium, packages, tmp_path_factory):
 def test_ui_sources_pass_static_checks(tool, packages):
     name, *arguments = SOURCES[tool]
     assert subprocess.run([packages / "node_modules" / ".bin" / name, *arguments], cwd=ROOT).returncode == 0
+
+
+@pytest.mark.gate
+@pytest.mark.heavy
+@pytest.mark.parametrize(("ours", "theirs"), [("diff.min.js", "dist/diff.min.js"), ("diff.LICENSE.txt", "LICENSE")])
+def test_shipped_diff_is_the_unmodified_package(ours, theirs, packages):
+    """To upgrade it, change its version in package.json, and copy these two files."""
+    assert (UI / ours).read_bytes() == (packages / "node_modules" / "diff" / theirs).read_bytes()
 
 
 @pytest.mark.parametrize("file", gated(SUITE, IN_GATE))

@@ -67,7 +67,7 @@ def test_page_loads_three_cacheable_assets():
     page = fetch(ui, "/ui/")
     assert not {"Cache-Control", "Last-Modified"} & page.headers.keys(), "so no browser caches it"
     assets = asset_links(page.body.decode())
-    assert [path for path, _ in assets] == ["/ui/mark.svg", "/ui/style.css", "/ui/app.js"]
+    assert [path for path, _ in assets] == ["/ui/mark.svg", "/ui/style.css", "/ui/diff.min.js", "/ui/app.js"]
     for path, version in assets:
         response = fetch(ui, path, query=version)
         assert "immutable" in response.headers["Cache-Control"]
@@ -106,7 +106,8 @@ def test_bundler_keeps_exports_of_the_same_name_apart():
 def test_ui_includes_nothing_large_by_accident():
     ui = with_ui()
     files = [
-        fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip"}) for name in ("", "app.js", "style.css", "mark.svg")
+        fetch(ui, f"/ui/{name}", **{"accept-encoding": "gzip"})
+        for name in ("", "app.js", "diff.min.js", "style.css", "mark.svg")
     ]
     assert sum(len(file.body) for file in files) < 150_000
 
