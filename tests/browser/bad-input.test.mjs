@@ -208,7 +208,7 @@ browse("a long name leaves room beside it, and an unprintable one is explained",
   const line = page.locator(".trouble", { hasText: "xxxx" });
   assert.ok((await line.getByText("0 of 1 healthy").boundingBox()).width > 80);
   await line.getByRole("link").first().click();
-  await page.getByText("This name has an unprintable character.").waitFor();
+  await page.locator(".empty").getByText("This name has an unprintable character.").waitFor();
   await deregister("odd");
 });
 

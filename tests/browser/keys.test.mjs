@@ -122,3 +122,27 @@ browse("Ctrl K finds a key by a part of its name, or says that nothing matches",
   await page.keyboard.press("Enter");
   await page.waitForURL("**/kv/trial/Salutation/edit");
 });
+
+browse("the search keeps its results during writes, and a failed read is not called empty", async (page) => {
+  await ask("/v1/kv/steady/needle", "PUT", "1");
+  await open(page, "kv");
+  const names = /\/v1\/kv\/(steady\/\?keys|\?keys=?&dc)/;
+  await page.route(names, (route) => route.fulfill({ status: 500, body: "disk error" }));
+  await page.getByLabel("Search every key").fill("steady");
+  await page.locator(".tree").getByText("disk error").waitFor();
+  await page.getByLabel("Search every key").fill("");
+  await page.getByRole("button", { name: "Open steady/" }).click();
+  await page.getByText("steady/ could not be read. disk error").waitFor();
+  await page.unroute(names);
+  await page.getByRole("link", { name: "needle" }).waitFor();
+
+  await page.getByLabel("Search every key").fill("steady");
+  await page.getByRole("link", { name: "steady/needle" }).waitFor();
+  await page.evaluate(() => {
+    const note = () => (window.hasVanished ||= !document.querySelector(".tree").textContent.includes("steady/needle"));
+    new MutationObserver(note).observe(document.body, { subtree: true, childList: true });
+  });
+  await ask("/v1/kv/steady/pin", "PUT", "1");
+  await page.getByRole("link", { name: "steady/pin" }).waitFor();
+  assert.ok(!(await page.evaluate(() => window.hasVanished)));
+});

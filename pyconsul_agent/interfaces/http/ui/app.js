@@ -1,7 +1,7 @@
 /** Starts the interface: draws the shell, and the page that belongs to the address. */
 
 import { onUnknownToken, OWN_TOKEN, Refusal } from "./core/api.js";
-import { forgetAll, live, restartAll } from "./core/live.js";
+import { forgetAll, live, onFailures, restartAll } from "./core/live.js";
 import { doubt, onDoubt, watchFreshness } from "./core/freshness.js";
 import { Page } from "./core/page.js";
 import { follow, go, route, toDatacenter } from "./core/route.js";
@@ -141,6 +141,7 @@ onDoubt((before) => {
   redrawAll();
   if (before === "lost" && !doubt()) notice("The agent is responding again.");
 });
+onFailures(() => page?.redraw());
 onRights(() => page?.redraw());
 onActors(() => page?.redraw());
 onLogin(() => {

@@ -33,6 +33,10 @@ const shared = new Map();
 /** The blocking queries that have given up their connections. @type {Set<Live>} */
 const released = new Set();
 
+/** The errors that are no answer. The others say something, such as that an object is gone or forbidden. */
+const FAILURES = ["lost", "leaderless", "refused"];
+let reportFailures = () => {};
+
 /** The data of one path. */
 export class Live {
   /** @type {any} The last good answer; undefined before the first. */
@@ -76,6 +80,11 @@ export class Live {
   /** Whether it shows an earlier answer, because the latest request failed. */
   get isOld() {
     return Boolean(this.data && this.error);
+  }
+
+  /** Whether the latest request got no answer to its question. */
+  get hasFailed() {
+    return FAILURES.includes(this.error?.trouble ?? "");
   }
 
   /** Whether a blocking query has held its connection for this long. @param {number} ms */
@@ -150,7 +159,7 @@ export class Live {
     const step = Math.max(HURRIED_MS, this.#size / BYTES_PER_MS);
     for (let left = ms; left > 0 && !signal.aborted; left -= step) {
       await pause(Math.min(left, step), signal);
-      if (this.#isHurried && !this.error) return;
+      if (this.#isHurried && (!this.error || this.error.trouble === "missing")) return;
     }
   }
 
@@ -170,9 +179,11 @@ export class Live {
     // An index may go backwards after a restore; then only a fresh start sees everything.
     this.index = index < this.index ? 0 : index;
     if (isSame) return;
+    const hadFailed = this.hasFailed;
     this.data = data;
     this.error = null;
     this.#tell();
+    if (hadFailed) reportFailures();
   }
 
   /** @param {Refusal} error @param {number} failures */
@@ -191,7 +202,10 @@ export class Live {
     const isNew = this.error?.message !== error.message;
     this.error = error;
     this.index = error.trouble === "missing" ? error.index : 0;
-    if (isNew) this.#tell();
+    if (isNew) {
+      this.#tell();
+      reportFailures();
+    }
     return this.index ? 0 : failures + 1;
   }
 
@@ -231,6 +245,16 @@ export function live(path, options = {}) {
 /** The leader's address. Its regular answers show that the agent works. */
 export function heartbeat() {
   return live(LEADER, { every: 5000 });
+}
+
+/** The watched queries whose latest request has failed, whichever part of the page watches them. */
+export function failedQueries() {
+  return [...shared.values()].filter((query) => query.isWatched && query.hasFailed);
+}
+
+/** @param {() => void} listener is called when `failedQueries` may have changed */
+export function onFailures(listener) {
+  reportFailures = listener;
 }
 
 /** Gives up all open requests, and asks again. */

@@ -45,14 +45,17 @@ export function watchMesh(page, name, summary, intentions) {
     return found.Permissions?.length ? "partly" : found.Action === "deny" ? "denied" : "allowed";
   }
 
-  /** Where calls to an upstream end; undefined while that is being asked. @param {string} upstream */
+  /** Where calls to an upstream end; undefined while that is being asked, and null if it is not known. @param {string} upstream */
   function targetsOf(upstream) {
     if (!chains.has(upstream) && chains.size < CHAINS_MAX)
       chains.set(upstream, page.watch(url`/v1/discovery-chain/${upstream}`, EVERY));
     const chain = chains.get(upstream);
     if (chain?.isLoading) return undefined;
+    // Without a mesh, nothing redirects a call.
+    if (chain?.error?.trouble === "meshless") return [{ Name: upstream, Datacenter: "", Type: "service" }];
+    if (!chain?.data) return null;
     /** @type {import("./types.js").Target[]} */
-    const targets = Object.values(chain?.data?.Chain.Targets ?? [{ Service: upstream, Datacenter: "" }]);
+    const targets = Object.values(chain.data.Chain.Targets);
     return targets.map(({ Service, Datacenter }) => ({ Name: Service, Datacenter, Type: "service" }));
   }
 
@@ -73,14 +76,19 @@ export function watchMesh(page, name, summary, intentions) {
 
   /** @param {Row[]} rows @returns {Neighbor[]} */
   function upstreamsOf(rows) {
-    const declared = (fleetOf(summary).byName.get(name)?.upstreams ?? []).flatMap((upstream) =>
-      isLocal(upstream) && !rows.some((row) => row.Name === upstream.Name)
-        ? (targetsOf(upstream.Name) ?? [])
-        : [upstream],
-    );
+    /** The upstreams that a resolver may redirect to another service. @type {Set<string>} */
+    const unfollowed = new Set();
+    const declared = (fleetOf(summary).byName.get(name)?.upstreams ?? []).flatMap((upstream) => {
+      if (!isLocal(upstream) || rows.some((row) => row.Name === upstream.Name)) return [upstream];
+      const targets = targetsOf(upstream.Name);
+      if (targets === null) unfollowed.add(upstream.Name);
+      return targets === null ? [upstream] : (targets ?? []);
+    });
     return [
       ...declared.map((upstream) => {
         const verdict = verdictOf(name, upstream.Name, undefined);
+        if (unfollowed.has(upstream.Name))
+          return { ...local(upstream.Name, "unknown"), isAbsent: false, note: "its routing is not known" };
         if (isLocal(upstream)) return local(upstream.Name, verdict);
         const note =
           upstream.Type === "service"

@@ -20,6 +20,8 @@ let decisions = new Map();
 /** @type {Map<string, Question>} */
 const waiting = new Map();
 let areOff = false;
+/** Whether the latest request for decisions has failed. */
+let isUndecided = false;
 let onNews = () => {};
 
 /** @param {() => void} listener is called when decisions have come */
@@ -57,13 +59,17 @@ export function mayHideItems() {
   if (!access.isClosed) return false;
   const summary = live(SUMMARY).data;
   const reads = ["key", "intention", "mesh", "query", "session"].map((resource) => may(resource, "", "read"));
-  return ![may("acl"), summary?.SeesAllServices, summary?.SeesAllNodes, ...reads].every(Boolean);
+  return isUndecided || ![may("acl"), summary?.SeesAllServices, summary?.SeesAllNodes, ...reads].every(Boolean);
 }
 
 /** Like `may`, for a dialog, which is not drawn again. @param {string} Resource @param {string} Segment */
 export async function mayNow(Resource, Segment, Access = "write") {
-  const [isAllowed] = await decide([{ Resource, Segment, Access }]);
-  return isAllowed;
+  return (await decide([{ Resource, Segment, Access }]))?.[0] ?? true;
+}
+
+/** Like `mayNow`, for a statement about the token: false if it is not known. @param {string} Resource @param {string} Segment @param {string} Access */
+export async function surelyMay(Resource, Segment, Access) {
+  return (await decide([{ Resource, Segment, Access }]))?.[0] ?? false;
 }
 
 /** Whether there is a name that it may write: for what is yet to be named. @param {...string} resources */
@@ -88,11 +94,13 @@ function askWaiting() {
 /** @param {[string, Question][]} questions @param {typeof decisions} into those of the token that asks */
 async function note(questions, into) {
   const allowed = await decide(questions.map(([, question]) => question));
-  for (const [at, [id]] of questions.entries()) into.set(id, { isAllowed: allowed[at], at: Date.now() });
+  // Without a decision everything is offered: the write itself is then refused with the reason.
+  isUndecided = !allowed;
+  for (const [at, [id]] of questions.entries()) into.set(id, { isAllowed: allowed?.[at] ?? true, at: Date.now() });
   onNews();
 }
 
-/** @param {Question[]} body @returns {Promise<boolean[]>} */
+/** Null if the agent could not decide. @param {Question[]} body @returns {Promise<boolean[] | null>} */
 async function decide(body) {
   try {
     const { data } = await ask("/v1/internal/acl/authorize", { method: "POST", body, isRead: true });
@@ -100,7 +108,6 @@ async function decide(body) {
   } catch (error) {
     if (!(error instanceof Refusal)) throw error;
     areOff = error.trouble === "off";
-    // Without a decision everything is offered: the write itself is then refused with the reason.
-    return body.map(() => true);
+    return areOff ? body.map(() => true) : null;
   }
 }

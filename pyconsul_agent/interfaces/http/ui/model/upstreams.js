@@ -46,7 +46,9 @@ export function watchUpstreams(page, summary) {
     if (lists.some((list) => list.isLoading)) return { absent: new Map(), denied: [], isLoading: true, unknown: "" };
     const [intentions, ...routing] = lists;
     const routed = new Set(routing.flatMap((list) => list.data ?? []).map((entry) => entry.Name));
-    const followed = calls.map(({ name, to }) => ({ name, ends: routed.has(to.Name) ? targetsOf(to.Name) : [[to]] }));
+    // Without these lists, any upstream may be routed elsewhere.
+    const mayBeRouted = (/** @type {string} */ name) => routed.has(name) || routing.some((list) => !list.data);
+    const followed = calls.map(({ name, to }) => ({ name, ends: mayBeRouted(to.Name) ? targetsOf(to.Name) : [[to]] }));
     const unfollowed = followed.filter((call) => !call.ends).length;
     const error = lists.find((list) => list.error)?.error;
     const isLoading = [...chains.values()].some((chain) => chain.isLoading);

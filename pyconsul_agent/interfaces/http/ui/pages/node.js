@@ -26,7 +26,7 @@ import { pageHead } from "../parts/page-head.js";
 import { Runs, unknownMark, unknownWord } from "../parts/runs.js";
 import { sessionLines } from "../parts/sessions.js";
 import { sinceView } from "../parts/since.js";
-import { hiddenNote, whenFound, whenThere } from "../parts/states.js";
+import { hiddenNote, notKnown, whenFound, whenThere } from "../parts/states.js";
 import { timelineView } from "../parts/timeline.js";
 import { agentFindingsView, asFindings, DIAGNOSIS } from "./agent-findings.js";
 
@@ -136,7 +136,7 @@ export function nodePage(page) {
                 h(
                   "aside",
                   null,
-                  distanceView(name, coordinates.data ?? []),
+                  distanceView(name, coordinates),
                   h(
                     "section",
                     { "aria-labelledby": "sessions" },
@@ -208,14 +208,15 @@ function servicesView(node, fleet, journal, runs) {
   );
 }
 
-/** @param {string} name @param {import("../model/types.js").NodeCoordinate[]} coordinates */
+/** @param {string} name @param {import("../core/live.js").Live} coordinates */
 function distanceView(name, coordinates) {
-  const all = distancesFrom(name, coordinates);
+  const all = distancesFrom(name, coordinates.data ?? []);
+  const none = h("p", { class: "soft" }, "Not known yet: it takes a few minutes of gossip.");
   return h(
     "section",
     { "aria-labelledby": "distance" },
     h("h2", { id: "distance" }, "Round trip to other nodes"),
-    all.length ? distanceChart(all) : h("p", { class: "soft" }, "Not known yet: it takes a few minutes of gossip."),
+    all.length ? distanceChart(all) : coordinates.data ? none : notKnown(coordinates),
   );
 }
 

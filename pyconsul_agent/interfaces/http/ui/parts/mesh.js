@@ -5,6 +5,7 @@ import { h } from "../core/view.js";
 import { inWords } from "../model/health.js";
 import { count } from "../model/words.js";
 import { copyable } from "./copy.js";
+import { notKnown } from "./states.js";
 
 /**
  * @typedef {import("../model/mesh.js").Neighbor} Neighbor
@@ -44,30 +45,34 @@ function neighborWord({ verdict, service, isAbsent, note }) {
   return h("span", { class: isAbsent ? "word critical" : "soft" }, note);
 }
 
-/** The services that a gateway leads to. @param {ServiceSummary[]} services */
-export function behindView(services) {
+/** The services that a gateway leads to. @param {import("../core/live.js").Live} source */
+export function behindView(source) {
+  /** @type {ServiceSummary[] | undefined} */
+  const services = source.data;
   return h(
     "section",
     { "aria-labelledby": "behind", key: "behind" },
     h("h2", { id: "behind" }, "Services behind it"),
-    services.length
-      ? h(
-          "ul",
-          { class: "lines" },
-          services.map((service) =>
-            h(
-              "li",
-              { key: service.Name },
-              h("a", { href: to("services", service.Name, "instances") }, service.Name),
-              h("span", { class: "soft" }, count(service.InstanceCount, "instance")),
-              service.ChecksCritical > 0 &&
-                h("span", { class: "word critical" }, `${count(service.ChecksCritical, "check")} critical`),
-              (service.GatewayConfig?.Addresses ?? []).map((address) =>
-                h("span", { key: address }, copyable(address, "the address at the gateway")),
+    !services
+      ? notKnown(source)
+      : services.length
+        ? h(
+            "ul",
+            { class: "lines" },
+            services.map((service) =>
+              h(
+                "li",
+                { key: service.Name },
+                h("a", { href: to("services", service.Name, "instances") }, service.Name),
+                h("span", { class: "soft" }, count(service.InstanceCount, "instance")),
+                service.ChecksCritical > 0 &&
+                  h("span", { class: "word critical" }, `${count(service.ChecksCritical, "check")} critical`),
+                (service.GatewayConfig?.Addresses ?? []).map((address) =>
+                  h("span", { key: address }, copyable(address, "the address at the gateway")),
+                ),
               ),
             ),
-          ),
-        )
-      : h("p", { class: "soft" }, "None. Add them to the gateway's config entry."),
+          )
+        : h("p", { class: "soft" }, "None. Add them to the gateway's config entry."),
   );
 }

@@ -54,6 +54,7 @@ export function reachView(name, tagLists, self, hasIngress) {
         tags
           .slice(0, TAGS_MAX)
           .map((tag) => h("dd", { key: tag }, copyable(`${tag}.${name}.${end}`, "the DNS name with its tag"))),
+        tags.length > TAGS_MAX && h("dd", { class: "soft" }, `and ${tags.length - TAGS_MAX} more`),
       ],
       together && [
         h("dt", null, "By several tags"),
@@ -69,6 +70,8 @@ export function reachView(name, tagLists, self, hasIngress) {
       h("dt", null, "Healthy instances via HTTP"),
       h("dd", null, copyable(curlLine(name, dc), "the curl command")),
     ),
+    !self &&
+      h("p", { class: "soft" }, `These names assume the DNS domain ${domain}: the agent's settings are not known.`),
   );
 }
 
