@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { accessible, agent, browse, guarded, open, secured, settled, summaryOf, visit } from "./browser.mjs";
+import { manage } from "./editors.mjs";
 
 const FAILURE = { status: 500, body: "injected failure" };
 const PAGES = [
@@ -91,4 +92,28 @@ browse("an upstream whose routing cannot be read is not called absent", async (p
   await visit(page, "overview");
   await page.getByText("Upstream reachability is unknown").waitFor();
   assert.equal(await page.locator(".trouble", { hasText: "moved" }).count(), 0);
+});
+
+guarded("a service whose check no agent runs is healthy on no page", async (page) => {
+  const Definition = { TCP: "10.0.0.9:5432", Interval: "5s" };
+  const Check = { Name: "port", ServiceID: "hosted-db", Status: "passing", Definition };
+  const Service = { Service: "hosted-db", Port: 5432 };
+  const NodeMeta = { "external-node": "true" };
+  await manage("catalog/register", "PUT", { Node: "hosted", Address: "10.0.0.9", NodeMeta, Service, Check });
+  await visit(page, "services?search=hosted-db", secured);
+  await page.locator(".row .word.unknown", { hasText: /^unknown$/ }).waitFor();
+  await visit(page, "nodes?search=hosted", secured);
+  await page.locator(".row .health-columns .unknown").waitFor();
+  await visit(page, "overview", secured);
+  await page.locator('.fleet a[title="hosted-db: unknown"]').waitFor();
+  assert.doesNotMatch(await page.locator("main").innerText(), /\b(\d+) of \1 instances healthy|Every check passes/);
+  await page.keyboard.press("Control+k");
+  await page.getByRole("combobox").fill("10.0.0.9:5432");
+  await page.getByRole("option").getByText("unknown").waitFor();
+  await page.keyboard.press("Escape");
+
+  await page.route("**/v1/health/external*", (route) => route.fulfill({ json: [] }));
+  await open(page, "services?search=hosted-db", secured);
+  await page.locator(".row .word.passing").waitFor();
+  await manage("catalog/deregister", "PUT", { Node: "hosted" });
 });

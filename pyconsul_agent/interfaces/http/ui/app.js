@@ -12,6 +12,7 @@ import { forgetDrafts } from "./model/draft.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { keepRolesCurrent, watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
+import { watchUnattended } from "./model/unattended.js";
 import { mayCloseDialogs } from "./parts/dialog.js";
 import { loginByCode, onLogin } from "./parts/login.js";
 import { notice } from "./parts/notice.js";
@@ -47,6 +48,7 @@ function startFrame() {
   const self = watchLogin(made);
   watchFreshness(made);
   watchProblems(made, redrawAll);
+  watchUnattended(made, summary, redrawAll);
   keepRolesCurrent(made, summary);
   const about = () => ({
     datacenters: datacenters.data ?? [],

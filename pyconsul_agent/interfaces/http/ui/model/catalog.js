@@ -37,16 +37,18 @@ export function nodeHealth(nodes, fleet) {
   for (const service of fleet.services) {
     for (const node of service.nodes) services.get(node)?.set(service.name, "passing");
     for (const node of service.standbyNodes) services.get(node)?.set(service.name, "standby");
+    for (const node of service.unknownNodes) services.get(node)?.set(service.name, "unknown");
     for (const { node, health } of service.failing.toReversed()) services.get(node)?.set(service.name, health);
   }
   return nodes.map((node) => {
     const here = services.get(node.Node) ?? new Map();
+    const own = instanceHealth(fleet.nodeChecks.get(node.Node) ?? []);
     return {
       name: node.Node,
       address: node.Address,
       meta: node.Meta ?? {},
       tally: tally(here.values()),
-      health: instanceHealth(fleet.nodeChecks.get(node.Node) ?? []),
+      health: own === "passing" && fleet.unattended?.has(`${node.Node}\n`) ? "unknown" : own,
       text: [node.Node, node.Address, ...Object.entries(node.Meta ?? {}).map((pair) => pair.join("=")), ...here.keys()]
         .join(" ")
         .toLowerCase(),

@@ -25,12 +25,7 @@ export function fleetMap(all) {
     "figure",
     { class: "fleet", key: "fleet", "aria-hidden": "true" },
     h("div", null, sorted.slice(0, SERVICES_MAX).map(tile)),
-    h(
-      "figcaption",
-      null,
-      legend(all.some((service) => service.tally.standby > 0)),
-      rest.length > 0 && h("span", null, `${count(rest.length, more)} not drawn`),
-    ),
+    h("figcaption", null, legend(all), rest.length > 0 && h("span", null, `${count(rest.length, more)} not drawn`)),
   );
 }
 
@@ -54,8 +49,11 @@ function tile({ name, health, isTroubled, tally: counted, failing }) {
   );
 }
 
-/** @param {boolean} hasStandbys */
-function legend(hasStandbys) {
+/** @param {ServiceHealth[]} all */
+function legend(all) {
+  const rare = /** @type {const} */ (["unknown", "standby"]).filter((health) =>
+    all.some((service) => service.tally[health]),
+  );
   return [
     "Each column is an instance: ",
     ...[
@@ -63,7 +61,7 @@ function legend(hasStandbys) {
       ["warning", "warning"],
       ["maintenance", "in maintenance"],
       ["passing", "healthy"],
-      ...(hasStandbys ? [["standby", "standby"]] : []),
+      ...rare.map((health) => [health, health]),
     ].map(([health, word]) =>
       h(
         "span",

@@ -1,6 +1,7 @@
 /**
  * Instances as columns: one that passes stands, one with a warning is cracked, a critical one is a crossed-out block,
- * one in maintenance is only an outline, and a standby is half as high. The shape says it without the color.
+ * one in maintenance is only an outline, an unknown one is dotted, and a standby is half as high.
+ * The shape says it without the color.
  */
 
 import { h } from "../core/view.js";
@@ -22,7 +23,7 @@ const COLUMNS_MAX = 18;
 export function healthColumns(tally, { isQuiet = false, size = 1 } = {}) {
   const counts = scaled(tally);
   let x = 0;
-  const paths = { critical: "", cross: "", warning: "", maintenance: "", passing: "", standby: "" };
+  const paths = { critical: "", cross: "", warning: "", maintenance: "", unknown: "", passing: "", standby: "" };
   for (let column = 0; column < counts.critical; column += 1, x += BLOCK + GAP) {
     paths.critical += `M${x} 0h${BLOCK}v${HEIGHT}h-${BLOCK}z`;
     paths.cross += `M${x + 4} 5l6 6m0-6l-6 6`;
@@ -31,6 +32,8 @@ export function healthColumns(tally, { isQuiet = false, size = 1 } = {}) {
     paths.warning += `M${x + 1} 0h${THICK}v5l-${THICK} 2zM${x} 9.5l${THICK}-2V${HEIGHT}h-${THICK}z`;
   for (let column = 0; column < counts.maintenance; column += 1, x += THICK + GAP)
     paths.maintenance += `M${x + 0.5} .5h${THICK - 1}v${HEIGHT - 1}h-${THICK - 1}z`;
+  for (let column = 0; column < counts.unknown; column += 1, x += THICK + GAP)
+    paths.unknown += [0, 6.5, 13].map((y) => `M${x} ${y}h${THICK}v${THICK}h-${THICK}z`).join("");
   for (let column = 0; column < counts.passing; column += 1, x += THICK + GAP)
     paths.passing += `M${x} 0h${THICK}v${HEIGHT}h-${THICK}z`;
   for (let column = 0; column < counts.standby; column += 1, x += THICK + GAP)
@@ -74,6 +77,7 @@ function scaled(tally) {
     critical: part(tally.critical),
     warning: part(tally.warning),
     maintenance: part(tally.maintenance),
+    unknown: part(tally.unknown),
     passing: part(tally.passing),
     standby: part(tally.standby),
   };

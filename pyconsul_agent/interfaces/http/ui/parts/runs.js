@@ -39,11 +39,12 @@ export class Runs {
     return this.#byCheck(this.#all).get(idOf(check));
   }
 
-  /** Whether all of these pass, but one only because nobody runs it. @param {Check[]} checks of one node */
+  /** Whether all of these pass, but one only because nobody runs it, or that could not be read. @param {Check[]} checks of one node */
   isUnknown(checks) {
+    const isUnattended = (/** @type {Check} */ check) =>
+      this.#asked.hasFailed ? Boolean(targetOf(check)) : this.#of(check)?.State === "unattended";
     return (
-      checks.every((check) => check.Status === "passing" && check.CheckID !== "serfHealth") &&
-      checks.some((check) => this.#of(check)?.State === "unattended")
+      checks.every((check) => check.Status === "passing" && check.CheckID !== "serfHealth") && checks.some(isUnattended)
     );
   }
 
