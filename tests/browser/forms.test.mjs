@@ -294,3 +294,24 @@ guarded(
   },
   versionReader.SecretID,
 );
+
+guarded("a form shows a route's match, and names the settings that it omits", async (page) => {
+  await manage("config", "PUT", { Kind: "service-defaults", Name: "exact", Protocol: "http" });
+  const Routes = [{ Match: { HTTP: { PathExact: "/health", Header: [{ Name: "x-beta", Present: true }] } } }];
+  await manage("config", "PUT", { Kind: "service-router", Name: "exact", Routes, Meta: { team: "a" } });
+  await visit(page, "config/service-router/exact");
+  assert.equal(await page.getByLabel("Exact path of route 1").inputValue(), "/health");
+  assert.deepEqual(await page.locator(".omitted").allTextContents(), [
+    "Also set, and not shown in this form: Match.HTTP.Header.",
+    "Also set, and not shown in this form: Meta.",
+  ]);
+  await visit(page, "config/service-defaults/exact");
+  assert.equal(await page.locator(".omitted").count(), 0);
+});
+
+guarded("a query's description names its failover targets", async (page) => {
+  const Failover = { Targets: [{ Peer: "shop" }, { Datacenter: "dc9" }] };
+  await manage("query", "POST", { Name: "targeted", Service: { Service: "web", Failover } });
+  await visit(page, "queries");
+  await page.getByText("web, else from the peer shop, dc9").waitFor();
+});

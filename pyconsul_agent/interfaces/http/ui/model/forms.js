@@ -97,9 +97,11 @@ export const CONFIG_FIELDS = {
       label: "Routes",
       kind: "list",
       one: "route",
-      hint: "The first match is used.",
+      hint: "The first match is used. A route has at most one of the three paths.",
       fields: [
-        { path: "Match.HTTP.PathPrefix", label: "Path prefix", placeholder: "/admin" },
+        { path: "Match.HTTP.PathPrefix", label: "Path prefix" },
+        { path: "Match.HTTP.PathExact", label: "Exact path" },
+        { path: "Match.HTTP.PathRegex", label: "Path regex" },
         { path: "Match.HTTP.Methods", label: "Methods", kind: "words", placeholder: "Any" },
         { path: "Destination.Service", label: "Destination", kind: "service", placeholder: "This service" },
         { path: "Destination.ServiceSubset", label: "Subset" },

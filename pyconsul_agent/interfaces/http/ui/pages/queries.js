@@ -48,8 +48,11 @@ export function queriesPage(page) {
 
 /** @param {Query} query */
 export function inWords({ Service }) {
-  const { NearestN = 0, Datacenters } = Service.Failover ?? {};
-  const others = [NearestN && `the ${NearestN} nearest datacenters`, ...(Datacenters ?? [])].filter(Boolean);
+  const { NearestN = 0, Datacenters, Targets } = Service.Failover ?? {};
+  const targets = (Targets ?? []).map(({ Peer, Datacenter }) => (Peer ? `the peer ${Peer}` : Datacenter));
+  const others = [NearestN && `the ${NearestN} nearest datacenters`, ...(Datacenters ?? []), ...targets].filter(
+    Boolean,
+  );
   return [
     Service.OnlyPassing ? `healthy instances of ${Service.Service}` : Service.Service,
     Service.Tags?.length && `with ${Service.Tags.join(" and ")}`,

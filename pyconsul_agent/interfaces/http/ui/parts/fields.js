@@ -25,6 +25,8 @@ import { notice } from "./notice.js";
 const NAMES = "known-services";
 /** The JSON types of the kinds of fields that hold more than one value. @type {Record<string, string>} */
 const TYPES = { words: "a list", texts: "a list", list: "a list", pairs: "an object", map: "an object" };
+/** What identifies an object, or is assigned by the servers. */
+const NO_SETTING = /^(Kind|Name|ID|Type|Precedence|Legacy\w+|Status|Hash|(Create|Modify)Index|Namespace|Partition)$/;
 /** The order of an edited map's rows. An object itself puts names that are numbers first. @type {WeakMap<object, string[]>} */
 const rowOrders = new WeakMap();
 
@@ -165,6 +167,7 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
             }),
           ),
         fields.map((field) => fieldView(field, item, (by) => change(number, (key, old) => [key, by(old)]), of)),
+        omittedNote(fields, item),
         h(
           "button",
           { type: "button", class: "plain", "aria-label": `Remove ${of}`, onclick: () => remove(number) },
@@ -181,6 +184,28 @@ function severalView({ kind, path, label, one, fields, hint }, found, edit) {
       `Add a ${one}`,
     ),
   );
+}
+
+/** Names the settings that no field shows, so that an empty field is not taken for all there is. @param {Field[]} fields @param {any} value */
+export function omittedNote(fields, value) {
+  const shown = fields.map((field) => field.path);
+  const omitted = Object.keys(value ?? {})
+    .filter((name) => !NO_SETTING.test(name))
+    .flatMap((name) => omittedPaths(shown, name, value[name]));
+  const text = `Also set, and not shown in this form: ${omitted.join(", ")}.`;
+  return omitted.length > 0 && h("p", { class: "soft omitted", key: "omitted" }, text);
+}
+
+/** @param {string[]} shown @param {string} path @param {any} value @returns {string[]} */
+function omittedPaths(shown, path, value) {
+  if (!isSet(value) || shown.includes(path)) return [];
+  if (!shown.some((other) => other.startsWith(`${path}.`))) return [path];
+  return Object.entries(value).flatMap(([name, inner]) => omittedPaths(shown, `${path}.${name}`, inner));
+}
+
+/** Whether it is more than the zero value that the API returns for what is not set. @param {any} value @returns {boolean} */
+function isSet(value) {
+  return value && typeof value === "object" ? Object.values(value).some(isSet) : Boolean(value) && value !== "0s";
 }
 
 /** The names or positions of a map or list, with their items. @param {any} items @returns {[string, any][]} */
