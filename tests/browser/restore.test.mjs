@@ -1,7 +1,7 @@
 /** Config entries and intentions are saved and restored alike in every datacenter, and a real conflict is found. */
 
 import assert from "node:assert/strict";
-import { guarded, secured, until, visit } from "./browser.mjs";
+import { guarded, primary, secured, until, visit } from "./browser.mjs";
 import { button, manage } from "./editors.mjs";
 
 const store = (Name, Protocol) => manage("config", "PUT", { Kind: "service-defaults", Name, Protocol });
@@ -26,7 +26,10 @@ guarded("an entry is saved, and that is undone", async (page) => {
   assert.equal(await protocolOf("restored"), "http");
 });
 
-guarded("the creation of an entry is undone, with a note on later changes", async (page) => {
+const inPrimary = primary ? () => {} : guarded;
+const inSecondary = primary ? guarded : () => {};
+
+inPrimary("the creation of an entry is undone, with a note on later changes", async (page) => {
   for (const protocol of ["http", "grpc"]) await store("unborn", protocol);
   await undoLatest(page, "service-defaults/unborn", "created");
   await page.getByText("It has changed since.").waitFor();
@@ -57,4 +60,34 @@ guarded("a deleted intention comes back, and the preview does not promise its ID
   await button(page, "Restore it").click();
   await page.getByText(/^Restored: /).waitFor();
   assert.deepEqual([(await read("lost")).Action, (await read("kept")).ID], ["allow", kept.ID]);
+});
+
+inSecondary("a first copy has no undo, and a copied change leads to the primary's history", async (page) => {
+  for (const protocol of ["http", "grpc"]) await store("copied", protocol);
+  await undoLatest(page, "service-defaults/copied", "changed");
+  await page.getByText(`This is written in ${primary}, and applies in every datacenter.`).waitFor();
+  await button(page, "Cancel").click();
+  const first = page.locator(".commits > li", { hasText: "first copied" });
+  assert.equal(await first.getByRole("button", { name: "Undo" }).count(), 0);
+  await first.getByRole("link", { name: `${primary}, whose history has the author` }).click();
+  await page.waitForURL(`**/ui/${primary}/history?kind=config&about=copied`);
+  await page.locator(".commits > li", { hasText: "copied: created" }).waitFor();
+});
+
+inSecondary("a save names the primary datacenter if that cannot be reached", async (page) => {
+  await store("cut-off", "http");
+  const refusal = { status: 500, body: "rpc error getting client: failed to get conn: dial tcp: connection refused" };
+  const goesToPrimary = (request) => request.method() !== "GET" || request.url().includes(`dc=${primary}`);
+  await page.route("**/v1/config**", (route) =>
+    goesToPrimary(route.request()) ? route.fulfill(refusal) : route.fallback(),
+  );
+  const sentence = `The primary datacenter ${primary}, where this is stored, cannot be reached.`;
+  await visit(page, "config/service-defaults/cut-off", secured);
+  await page.getByLabel("Protocol").selectOption("grpc");
+  await button(page, "Save").click();
+  await page.getByText(sentence).waitFor();
+  await visit(page, "config/create", secured);
+  await page.getByLabel("Service or gateway").fill("unsent");
+  await button(page, "Store it").click();
+  await page.getByText(sentence).waitFor();
 });

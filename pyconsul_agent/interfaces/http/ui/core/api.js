@@ -1,8 +1,9 @@
 /** One request to the agent, with the datacenter and the token, and errors sorted by what one can do about them. */
 
 import { cluster } from "./connection.js";
-import { plain, TOKEN_UNKNOWN } from "./messages.js";
+import { plain, TOKEN_UNKNOWN, unreachablePrimary } from "./messages.js";
 import { fitsAPath, route } from "./route.js";
+import { settings } from "./settings.js";
 import { token } from "./token.js";
 
 /** @typedef {"lost" | "denied" | "missing" | "leaderless" | "off" | "meshless" | "absent" | "refused"} Trouble absent: the servers lack it */
@@ -16,6 +17,8 @@ import { token } from "./token.js";
 export const access = { isClosed: false };
 
 export const OWN_TOKEN = "/v1/acl/token/self";
+/** The objects that are written in the primary datacenter. A replica may lag behind, and has indexes of its own. */
+export const REPLICATED = /^\/v1\/(config|connect\/intentions|acl\/(policy|role|token))(\/|$)/;
 
 export class Refusal extends Error {
   /** @param {Trouble} trouble @param {string} text @param {number} [index] */
@@ -99,7 +102,16 @@ async function exchange(path, options) {
   }
   if (answer.status === 410 && isJson) throw new Refusal("absent", parsed(text).Reason);
   if (answer.status === 403 && text.includes("ACL not found")) await refuseAsNotFound(path, options, text);
-  throw new Refusal(troubleOf(answer.status, text), plain(text) || unexplained(answer.status, path), index);
+  const message = unreachablePrimary(text, primaryOf(path, options)) || plain(text) || unexplained(answer.status, path);
+  throw new Refusal(troubleOf(answer.status, text), message, index);
+}
+
+/** The primary datacenter, if a secondary is shown and this request goes on to it. @param {string} path @param {Options} options */
+function primaryOf(path, { method = "GET", isRead, isForWrite }) {
+  const { pathname, searchParams } = new URL(path, location.origin);
+  const isWrite = method !== "GET" && !isRead;
+  const target = isWrite ? settings.primaryDatacenter : isForWrite && searchParams.get("dc");
+  return target && target !== route().dc && REPLICATED.test(pathname) ? target : "";
 }
 
 /**

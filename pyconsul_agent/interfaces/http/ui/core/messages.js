@@ -19,6 +19,13 @@ export function plain(text) {
   );
 }
 
+/** Names the primary datacenter if the servers could not reach it. @param {string} text @param {string} primary */
+export function unreachablePrimary(text, primary) {
+  const isUnreachable = /rpc error getting client|No path to datacenter|Remote DC has no server/.test(text);
+  const sentence = `The primary datacenter ${primary}, where this is stored, cannot be reached. (${plain(text)})`;
+  return primary && isUnreachable ? sentence : "";
+}
+
 /** The agent prints the rule as a Go struct. @param {string} text */
 function badRule(text) {
   const found =

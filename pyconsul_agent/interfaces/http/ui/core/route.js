@@ -29,9 +29,9 @@ export function toDatacenter(dc, ...parts) {
 }
 
 /** The address of the history with these filters. @param {Record<string, string>} filters */
-export function toHistory(filters) {
+export function toHistory(filters, dc = route().dc) {
   const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
-  return to("history") + (query.size ? `?${query}` : "");
+  return toDatacenter(dc, "history") + (query.size ? `?${query}` : "");
 }
 
 /**

@@ -1,6 +1,8 @@
 /** Who made a change, in words. A token is called by its description, which the journal knows after its deletion too. */
 
 import { ask, Refusal, url } from "../core/api.js";
+import { route } from "../core/route.js";
+import { settings } from "../core/settings.js";
 import { changesPath } from "./journal.js";
 
 const KEPT_MAX = 200;
@@ -14,6 +16,8 @@ const FIXED = {
 
 /** By accessor ID. @type {Map<string, string>} */
 let names = new Map();
+/** By secondary datacenter. @type {Map<string, string>} */
+const primaries = new Map();
 let onNews = () => {};
 
 /** @param {() => void} listener is called when a name has come */
@@ -31,8 +35,27 @@ export function isToken(actor = "") {
   return /^[\da-f-]{36}$/i.test(actor);
 }
 
+/** Whether a change is a secondary datacenter's copy of one that was made in the primary. @param {string | undefined} actor */
+export function isReplication(actor = "") {
+  return /^leader:(replication|copying)-of-/.test(actor);
+}
+
+/** The primary datacenter of the secondary that is shown; empty while it is not known. */
+export function primaryName() {
+  const { dc } = route();
+  if (settings.primaryDatacenter && settings.primaryDatacenter !== dc) return settings.primaryDatacenter;
+  if (!primaries.has(dc)) {
+    primaries.set(dc, "");
+    void answerTo("/v1/acl/replication").then(
+      (status) => (primaries.set(dc, status?.SourceDatacenter ?? ""), onNews()),
+    );
+  }
+  return primaries.get(dc) ?? "";
+}
+
 /** Empty if the journal does not know. @param {string | undefined} actor */
 export function actorName(actor = "unknown") {
+  if (isReplication(actor)) return "replication from the primary datacenter";
   if (actor.startsWith("leader:")) return `the leader (${actor.slice("leader:".length)})`;
   if (!isToken(actor)) return actor === "unknown" ? "" : Object.hasOwn(FIXED, actor) ? FIXED[actor] : actor;
   const short = `token ${actor.slice(0, 8)}`;

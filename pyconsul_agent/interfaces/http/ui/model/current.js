@@ -1,11 +1,8 @@
 /** Reads an object just before it is replaced or deleted, from the servers that will apply the write. */
 
-import { ask, Refusal } from "../core/api.js";
+import { ask, Refusal, REPLICATED } from "../core/api.js";
 import { settings } from "../core/settings.js";
 import { isEqual } from "./content.js";
-
-/** The objects that are written in the primary datacenter. A replica may lag behind, and has indexes of its own. */
-const REPLICATED = /^\/v1\/(config|connect\/intentions|acl\/(policy|role|token))\//;
 
 /**
  * Resolves to the version of an object that a write would replace, or to null if there is none.

@@ -2,7 +2,7 @@
 
 import { to, toHistory, toKey } from "../core/route.js";
 import { h } from "../core/view.js";
-import { actorName, isToken } from "../model/actors.js";
+import { actorName, isReplication, isToken, primaryName } from "../model/actors.js";
 import { isMaintenance } from "../model/health.js";
 import { healthAfter } from "../model/journal.js";
 import { firstLine, shortCheckID, shortID, withoutPasswords } from "../model/words.js";
@@ -33,11 +33,21 @@ export function momentLink(at) {
  * An agent reports a check's result with a token whose owner did not cause it, so that token is not shown.
  * @param {Change} change
  */
-export function actorView({ Actor = "unknown", Kind, Action, Status, PreviousStatus }) {
+export function actorView(change) {
+  const { Actor = "unknown", Kind, Action, Status, PreviousStatus } = change;
+  if (isReplication(Actor)) return originalView(change);
   if (Kind === "check" && Action === "update" && Status !== PreviousStatus && !Actor.startsWith("leader:")) return "";
   const name = actorName(Actor);
   const shown = isToken(Actor) ? h("a", { href: toHistory({ actor: Actor }), title: Actor }, name) : name;
   return name && h("span", { class: "soft actor" }, "by ", shown);
+}
+
+/** Only the primary's journal knows who made a change that was replicated. @param {Change} change */
+function originalView({ Kind, Name = "", ID = "" }) {
+  const primary = primaryName();
+  if (!primary) return h("span", { class: "soft actor" }, "from the primary datacenter, whose history has the author");
+  const href = toHistory({ kind: Kind, about: ID || Name }, primary);
+  return h("span", { class: "soft actor" }, "from ", h("a", { href }, `${primary}, whose history has the author`));
 }
 
 /** When and by whom the intentions of a denied connection were last changed. @param {Row | undefined} row */
@@ -76,7 +86,8 @@ export function subjectView({ Kind, Op, Key = "", Node = "", ServiceName, Servic
 }
 
 /** “locked”, “deregistered”. Rows of earlier releases tell less. @param {Change} change */
-export function actionWord({ Kind, Op, Action }) {
+export function actionWord({ Kind, Op, Action, Actor }) {
+  if (Action === "create" && isReplication(Actor)) return "first copied";
   const words = Kind === "node" || Kind === "service" ? OF_THE_CATALOG : ACTIONS;
   if (Kind === "forget") return "earlier values forgotten";
   if (Op === "delete") return words.delete;

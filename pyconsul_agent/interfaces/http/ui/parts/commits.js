@@ -2,6 +2,7 @@
 
 import { toKey } from "../core/route.js";
 import { h } from "../core/view.js";
+import { isReplication } from "../model/actors.js";
 import { whyUnknown } from "../model/journal.js";
 import { may, mayWriteEntry } from "../model/rights.js";
 import { count, moment, number } from "../model/words.js";
@@ -70,7 +71,9 @@ function treeView(rows, isCut) {
 
 /** @param {Row[]} rows of one line */
 function mayUndo(rows) {
-  const [{ Kind, Key, Action, Type = "", Name = "" }] = rows;
+  const [{ Kind, Key, Action, Actor, Type = "", Name = "" }] = rows;
+  // The primary may have had the entry long before this datacenter's first copy, and an undo would delete it there.
+  if (Action === "create" && isReplication(Actor)) return false;
   if (Kind !== "kv") return Kind === "config" && mayWriteEntry(Type, Name);
   if (rows.length > 1) return may("key", commonFolder(rows), "write-prefix");
   return Action !== "lock" && Action !== "release" && may("key", Key);
