@@ -1,7 +1,19 @@
 /** The Peers page. The server of dc2 generates a token, and the lone server with ACLs establishes the peering. */
 
 import assert from "node:assert/strict";
-import { accessible, ask, guarded, large, management, MARKUP, open, PHONE, secured, settled } from "./browser.mjs";
+import {
+  accessible,
+  ask,
+  guarded,
+  large,
+  management,
+  MARKUP,
+  open,
+  PHONE,
+  secured,
+  settled,
+  until,
+} from "./browser.mjs";
 
 const EXPORTS = { Kind: "exported-services", Name: "default" };
 
@@ -101,3 +113,55 @@ guarded("a peering is made, shows imported health and its own failure, and is de
   await ask("/v1/config/exported-services/default", "DELETE", undefined, large);
   await ask("/v1/catalog/deregister", "PUT", { Node: "far" }, large);
 });
+
+guarded(
+  "a service is exported on its peer's page, and the export is named when it outlives the peering",
+  async (page) => {
+    const press = (name) => page.getByRole("dialog").last().getByRole("button", { name, exact: true }).click();
+    const stored = async () => (await ask("/v1/config/exported-services/default", "GET", undefined, secured)).Services;
+    const other = { Name: "billing", Consumers: [{ Peer: "other" }] };
+    await ask("/v1/config", "PUT", { ...EXPORTS, Services: [other] }, secured);
+    await ask("/v1/peering/token", "POST", { PeerName: "reused", ServerExternalAddresses: ["10.0.0.9:8503"] }, secured);
+    await open(page, "peers/reused", secured);
+    await page.getByRole("button", { name: "Export a service" }).click();
+    await page.getByRole("dialog").getByLabel("Service").fill("billing");
+    await press("Export");
+    await page.getByRole("region", { name: "Exported services" }).getByRole("link", { name: "billing" }).waitFor();
+    assert.deepEqual(await stored(), [{ Name: "billing", Consumers: [{ Peer: "other" }, { Peer: "reused" }] }]);
+
+    const sentence = "exports billing to any peering named reused.";
+    await page.getByRole("button", { name: "Delete" }).click();
+    await page.getByText(sentence).waitFor();
+    await page.getByRole("dialog").getByRole("textbox").fill("reused");
+    await press("Delete");
+    const isGone = async () => !(await ask("/v1/peering/reused", "GET", undefined, secured)).Name;
+    await until(isGone, "the peering is gone");
+    await page.getByRole("button", { name: "Establish a peering" }).click();
+    await page.getByLabel("Name of the peer").fill("reused");
+    await page.getByRole("textbox", { name: /^Peering token/ }).fill("never sent");
+    await press("Establish");
+    await page.getByText(sentence).waitFor();
+    await press("Cancel");
+    await page.getByText("No peering was created.").waitFor();
+    await press("Cancel");
+    await page.getByRole("button", { name: "Generate a token" }).click();
+    await page.getByLabel("Name of the peer").fill("reused");
+    await page.getByLabel("External addresses").fill("10.0.0.9:8503");
+    await press("Generate");
+    await page.getByRole("dialog", { name: "The token for reused" }).getByText(sentence).waitFor();
+    await press("Close");
+    await ask("/v1/peering/reused", "DELETE", undefined, secured);
+
+    await ask("/v1/config/exported-services/default", "DELETE", undefined, secured);
+    await open(page, "config/create", secured);
+    await page.getByLabel("Kind").selectOption("exported-services");
+    await page.getByRole("button", { name: "Add a service" }).click();
+    await page.getByLabel("Service of service 1").fill("billing");
+    await page.getByRole("button", { name: "Add a peer" }).click();
+    await page.getByLabel("Peer of peer 1").fill("other");
+    await page.getByRole("button", { name: "Store it" }).click();
+    await page.waitForURL("**/config/exported-services/default");
+    assert.deepEqual(await stored(), [other]);
+    await ask("/v1/config/exported-services/default", "DELETE", undefined, secured);
+  },
+);

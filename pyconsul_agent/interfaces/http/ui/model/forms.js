@@ -187,6 +187,24 @@ export const CONFIG_FIELDS = {
       ],
     },
   ],
+  "exported-services": [
+    {
+      path: "Services",
+      label: "Services",
+      kind: "list",
+      one: "service",
+      fields: [
+        { path: "Name", label: "Service", kind: "service", required: true, placeholder: "A service, or *" },
+        {
+          path: "Consumers",
+          label: "Exported to",
+          kind: "list",
+          one: "peer",
+          fields: [{ path: "Peer", label: "Peer" }],
+        },
+      ],
+    },
+  ],
   mesh: [
     { path: "TransparentProxy.MeshDestinationsOnly", label: "Proxies can only reach mesh services", kind: "tick" },
   ],

@@ -1,5 +1,9 @@
 /** Peerings with other clusters. */
 
+import { put, Refusal } from "../core/api.js";
+import { contentOf } from "./content.js";
+import { readCurrent } from "./current.js";
+
 /**
  * @typedef {object} StreamStatus
  * @property {string[] | null} [ImportedServices]
@@ -11,9 +15,14 @@
  * @property {string} Name
  * @property {string} State
  * @property {StreamStatus} [StreamStatus]
+ *
+ * @typedef {{ Name: string, Consumers?: { Peer?: string }[] }} Export a service, or * for all, and who gets it
+ * @typedef {{ Services?: Export[], ModifyIndex?: number }} Exports the config entry
  */
 
 export const PEERINGS = "/v1/peerings";
+/** It names peers, so an export outlives its peering, and applies to the next one of that name. */
+export const EXPORTS = "/v1/config/exported-services/default";
 
 /** The state is not stored, so it changes without a new index. @param {import("../core/page.js").Page} page */
 export function watchPeerings(page) {
@@ -30,7 +39,36 @@ export function importsOf(peering) {
   return peering.StreamStatus?.ImportedServices ?? [];
 }
 
-/** @param {Peering} peering */
-export function exportsOf(peering) {
-  return peering.StreamStatus?.ExportedServices ?? [];
+/** @param {import("../core/page.js").Page} page */
+export function watchExports(page) {
+  return page.watch(EXPORTS, { every: 10_000 });
+}
+
+/**
+ * The services that an active peering sends, or that another one will send. Undefined if that is not known.
+ * @param {Peering} peering @param {import("../core/live.js").Live} exports
+ */
+export function exportsOf(peering, { data }) {
+  if (peering.State === "ACTIVE") return peering.StreamStatus?.ExportedServices ?? [];
+  return data === undefined ? undefined : exportedTo(peering.Name, data);
+}
+
+/** @param {string} peer @param {Exports | null} entry */
+export function exportedTo(peer, entry) {
+  const isPeer = (/** @type {{ Peer?: string }} */ { Peer }) => Peer?.toLowerCase() === peer.toLowerCase();
+  return (entry?.Services ?? []).filter(({ Consumers }) => Consumers?.some(isPeer)).map(({ Name }) => Name);
+}
+
+/** Adds one export to the entry, and keeps the others. @param {string} peer @param {string} service */
+export async function addExport(peer, service) {
+  /** @type {Exports | null} */
+  const current = await readCurrent(EXPORTS);
+  if (exportedTo(peer, current).includes(service)) return;
+  const all = current?.Services ?? [];
+  const known = all.find(({ Name }) => Name === service);
+  const changed = { ...known, Name: service, Consumers: [...(known?.Consumers ?? []), { Peer: peer }] };
+  const Services = known ? all.with(all.indexOf(known), changed) : [...all, changed];
+  const entry = { Kind: "exported-services", Name: "default", ...contentOf(current ?? {}), Services };
+  if (!(await put(`/v1/config?cas=${current?.ModifyIndex ?? 0}`, entry)))
+    throw new Refusal("refused", "The exports were just changed by another client, so nothing was stored.");
 }

@@ -23,7 +23,7 @@ import { CONFIG, KINDS } from "./config.js";
 /** @typedef {import("../model/types.js").ConfigEntry} ConfigEntry */
 
 /** There is only one entry of these kinds. @type {Record<string, string>} */
-const FIXED_NAMES = { "proxy-defaults": "global", mesh: "mesh" };
+const FIXED_NAMES = { "proxy-defaults": "global", mesh: "mesh", "exported-services": "default" };
 /** @type {import("../parts/fields.js").Field} */
 const NAME = { path: "Name", label: "Service or gateway", kind: "service", required: true };
 const VERSIONS_MAX = 20;

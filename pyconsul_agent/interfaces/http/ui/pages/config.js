@@ -25,6 +25,7 @@ export const KINDS = {
   "http-route": "HTTP requests from an API gateway to services",
   "tcp-route": "Connections from an API gateway to a service",
   "jwt-provider": "An issuer of tokens that intentions can require",
+  "exported-services": "Which services peers may discover and reach",
   mesh: "Settings of the whole mesh",
 };
 

@@ -3,18 +3,18 @@
 import { url } from "../core/api.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { matcher } from "../model/catalog.js";
+import { matcher, serviceNames } from "../model/catalog.js";
 import { instanceHealth, WORST_FIRST } from "../model/health.js";
-import { exportsOf, importsOf, peeringNamed, watchPeerings } from "../model/peers.js";
+import { exportsOf, importsOf, peeringNamed, watchExports, watchPeerings } from "../model/peers.js";
 import { may } from "../model/rights.js";
 import { domainOf, SELF } from "../model/self.js";
 import { number } from "../model/words.js";
 import { healthWord } from "../parts/check.js";
 import { copyable } from "../parts/copy.js";
 import { pageHead } from "../parts/page-head.js";
-import { ageView, deletePeering, lastSeenNote, stateWord } from "../parts/peering.js";
+import { ageView, deletePeering, exportService, lastSeenNote, stateWord } from "../parts/peering.js";
 import { searchField } from "../parts/search.js";
-import { empty, emptyList, whenThere } from "../parts/states.js";
+import { empty, emptyList, notKnown, whenThere } from "../parts/states.js";
 import { table } from "./peers.js";
 
 /**
@@ -32,6 +32,8 @@ export function peerPage(page) {
   const [name] = page.route.rest;
   page.title = name;
   const peerings = watchPeerings(page);
+  const exports = watchExports(page);
+  const names = serviceNames(page);
   let search = "";
   const onChange = (/** @type {string} */ value) => {
     search = value;
@@ -44,17 +46,29 @@ export function peerPage(page) {
       pageHead({
         title: name,
         up: { href: to("peers"), label: "Peers" },
-        actions: peering && may("peering") && deletion,
+        actions: peering && [
+          may("mesh") &&
+            h("button", { type: "button", onclick: () => void exportService(name, names()) }, "Export a service"),
+          may("peering") && deletion,
+        ],
       }),
       whenThere(peerings, () => {
         if (!peering) return noSuchPeering();
+        const exported = exportsOf(peering, exports);
         return [
           (peering.State === "FAILING" || importsOf(peering).length > 0) && lastSeenNote(peering, peerings),
           facts(peering),
           searchField({ value: search, label: "Search services", onChange }),
           servicesView("Imported", importsOf(peering), search, (service) => to("peers", name, service)),
-          servicesView("Exported", exportsOf(peering), search, (service) => to("services", service, "instances")),
-          h("p", { key: "export" }, "To export a service: ", exportCommand(peering.Name)),
+          exported
+            ? servicesView("Exported", exported, search, exportedAddress)
+            : h("section", { class: "peer-part" }, h("h2", null, "Exported services"), notKnown(exports)),
+          exports.data &&
+            h(
+              "p",
+              { key: "exports" },
+              h("a", { href: to("config", "exported-services", "default") }, "Edit the exports"),
+            ),
         ];
       }),
     ];
@@ -65,9 +79,9 @@ function noSuchPeering() {
   return empty("No such peering", "It was deleted, or has not been created yet.");
 }
 
-/** @param {string} peer */
-function exportCommand(peer) {
-  return copyable(`pyconsul services export -consumer-peers ${peer} -name SERVICE`, "the command");
+/** @param {string} service */
+function exportedAddress(service) {
+  return service === "*" ? to("services") : to("services", service, "instances");
 }
 
 /** @param {Peering} peering */

@@ -2,7 +2,7 @@
 
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { exportsOf, importsOf, watchPeerings } from "../model/peers.js";
+import { exportsOf, importsOf, watchExports, watchPeerings } from "../model/peers.js";
 import { may } from "../model/rights.js";
 import { number } from "../model/words.js";
 import { pageHead } from "../parts/page-head.js";
@@ -19,6 +19,7 @@ const HOW_TO_PEER =
 export function peersPage(page) {
   page.title = "Peers";
   const peerings = watchPeerings(page);
+  const exports = watchExports(page);
   return () => [
     pageHead({
       title: "Peers",
@@ -35,7 +36,11 @@ export function peersPage(page) {
       const doubtful = all.filter((peering) => peering.State === "FAILING" || importsOf(peering).length);
       return [
         doubtful.map((peering) => lastSeenNote(peering, peerings)),
-        table("Peerings", COLUMNS, all.map(peeringRow)),
+        table(
+          "Peerings",
+          COLUMNS,
+          all.map((peering) => peeringRow(peering, exportsOf(peering, exports))),
+        ),
       ];
     }),
   ];
@@ -52,8 +57,9 @@ export function table(label, columns, rows) {
   );
 }
 
-/** @param {Peering} peering */
-function peeringRow(peering) {
+/** @param {Peering} peering @param {string[] | undefined} exported */
+function peeringRow(peering, exported) {
+  const amount = exported && (exported.includes("*") ? "all" : number(exported.length));
   const cause = peering.StreamStatus?.Cause;
   return h(
     "tr",
@@ -62,6 +68,6 @@ function peeringRow(peering) {
     h("td", null, stateWord(peering), cause && h("small", { class: "soft" }, ` ${cause}`)),
     h("td", { "data-label": "For" }, ageView(peering)),
     h("td", { "data-label": "Imported" }, number(importsOf(peering).length)),
-    h("td", { "data-label": "Exported" }, number(exportsOf(peering).length)),
+    h("td", { "data-label": "Exported" }, amount ?? "not known"),
   );
 }

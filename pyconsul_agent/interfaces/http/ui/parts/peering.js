@@ -1,11 +1,12 @@
-/** A peering's state, and the dialogs that generate a token, establish a peering and delete one. */
+/** A peering's state, and the dialogs that generate a token, establish a peering, export to one and delete one. */
 
 import { ask, Refusal, remove, url } from "../core/api.js";
 import { refresh } from "../core/live.js";
 import { go, to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { PEERINGS } from "../model/peers.js";
-import { duration } from "../model/words.js";
+import { readCurrent } from "../model/current.js";
+import { addExport, EXPORTS, exportedTo, PEERINGS } from "../model/peers.js";
+import { duration, listed } from "../model/words.js";
 import { copy } from "./copy.js";
 import { confirmed, openDialog } from "./dialog.js";
 import { attempt, notice } from "./notice.js";
@@ -95,6 +96,49 @@ function submitted({ title, fields, action, send }) {
   });
 }
 
+/** What a peering of this name gets without a further step, as a sentence; empty if nothing. @param {string} name */
+async function exportsSentence(name) {
+  try {
+    const services = exportedTo(name, await readCurrent(EXPORTS));
+    const words = services.includes("*") ? "every service" : listed(services);
+    return words && `The config entry exported-services exports ${words} to any peering named ${name}.`;
+  } catch (error) {
+    if (!(error instanceof Refusal)) throw error;
+    return `The config entry exported-services could not be read, and may export services to ${name}.`;
+  }
+}
+
+/** Asks before a peering that becomes active at once inherits exports, and throws if the person does not agree. @param {string} name */
+async function confirmExports(name) {
+  const sentence = await exportsSentence(name);
+  if (!sentence || (await readCurrent(url`/v1/peering/${name}`))) return;
+  const text = h("p", null, sentence, " That may be left over from an earlier peering.");
+  if (!(await confirmed({ title: `Share services with ${name}?`, text, action: "Continue" })))
+    throw new Refusal("refused", "No peering was created. Choose another name, or edit the exports first.");
+}
+
+/** @param {string} name @param {string[]} services to choose from */
+export function exportService(name, services) {
+  const hint = `${name} can then discover its instances. * exports every service.`;
+  return submitted({
+    title: `Export a service to ${name}`,
+    fields: [
+      field("Service", hint, "input", { type: "text", name: "service", required: true, list: "exportable" }),
+      h(
+        "datalist",
+        { id: "exportable" },
+        services.map((service) => h("option", { value: service })),
+      ),
+    ],
+    action: "Export",
+    async send(value) {
+      await addExport(name, value("service"));
+      refresh(EXPORTS);
+      notice(`Exported ${value("service")} to ${name}`);
+    },
+  });
+}
+
 export function generateToken() {
   const addressesHint = "Only behind NAT or a load balancer: host:port, separated by commas.";
   return submitted({
@@ -107,17 +151,19 @@ export function generateToken() {
     async send(value) {
       const addresses = value("addresses").split(/[\s,]+/);
       const body = { PeerName: value("peer"), ServerExternalAddresses: addresses.filter(Boolean) };
+      const exports = await exportsSentence(body.PeerName);
       const { data } = await ask("/v1/peering/token", { method: "POST", body });
-      void showToken(body.PeerName, data.PeeringToken);
+      void showToken(body.PeerName, data.PeeringToken, exports);
     },
   });
 }
 
-/** @param {string} name @param {string} token */
-function showToken(name, token) {
+/** @param {string} name @param {string} token @param {string} exports what its holder will get */
+function showToken(name, token, exports) {
   const hint = "It is a secret, works once, and is not shown again.";
   const text = [
     h("p", null, "In the other cluster, choose Establish a peering, or run pyconsul peering establish."),
+    exports && h("p", null, h("b", null, exports)),
     field("Peering token", hint, "textarea", { readonly: true, rows: 5, value: token }),
     h("button", { type: "button", onclick: () => void copy(token) }, "Copy the token"),
   ];
@@ -135,6 +181,7 @@ export function establish() {
     action: "Establish",
     async send(value) {
       const body = { PeerName: value("peer"), PeeringToken: value("token").replace(/\s+/g, "") };
+      await confirmExports(body.PeerName);
       await ask("/v1/peering/establish?await-imports", { method: "POST", body });
       notice(`Established the peering with ${body.PeerName}`);
     },
@@ -143,11 +190,11 @@ export function establish() {
 
 /** @param {string} name */
 export async function deletePeering(name) {
-  const text = h(
-    "p",
-    null,
-    "Both clusters remove the services that they have imported. Peering again needs a new token.",
-  );
+  const exports = await exportsSentence(name);
+  const text = [
+    h("p", null, "Both clusters remove the services that they have imported. Peering again needs a new token."),
+    exports && h("p", null, exports, " Deleting the peering does not change that."),
+  ];
   if (!(await confirmed({ title: `Delete the peering with ${name}?`, text, action: "Delete", typed: name }))) return;
   if (await attempt(() => remove(url`/v1/peering/${name}`), `Deleted the peering with ${name}`)) go(to("peers"));
   refresh(PEERINGS);
