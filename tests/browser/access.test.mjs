@@ -331,3 +331,28 @@ guarded(
   },
   (await manage("acl/token", "PUT", { Policies: [{ Name: "reads" }, { Name: "mine" }] })).SecretID,
 );
+
+guarded("tokens are listed by description", async (page) => {
+  const names = ["sorted 10", "Sorted 2", "sorted 1", "sorted b", "sorted a"];
+  for (const Description of names) await manage("acl/token", "PUT", { Description });
+  await open(page, "acls/tokens");
+  await page.getByLabel("Search tokens").fill("sorted");
+  await page.locator(".row .main", { hasText: "Anonymous" }).waitFor({ state: "detached" });
+  await page.getByRole("link", { name: "sorted b" }).waitFor();
+  assert.deepEqual(
+    await page.locator(".row .main").allTextContents(),
+    [2, 1, 0, 4, 3].map((at) => names[at]),
+  );
+});
+
+guarded("a save names the policy that was just deleted", async (page) => {
+  const policy = await manage("acl/policy", "PUT", { Name: "short-lived" });
+  await open(page, "acls/tokens/create");
+  await page.getByLabel("short-lived").check();
+  await manage(`acl/policy/${policy.ID}`, "DELETE");
+  await page.getByRole("button", { name: "Create the token" }).click();
+  await page.getByText("The policy short-lived was deleted.").waitFor();
+  await page.getByLabel("short-lived").click();
+  await page.getByRole("button", { name: "Create the token" }).click();
+  await page.getByRole("heading", { name: "Token without a description" }).waitFor();
+});

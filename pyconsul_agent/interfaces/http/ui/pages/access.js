@@ -3,7 +3,7 @@
 import { memo } from "../core/page.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { matcher } from "../model/catalog.js";
+import { byName, matcher } from "../model/catalog.js";
 import { grants } from "../model/access.js";
 import { may } from "../model/rights.js";
 import { copyable } from "../parts/copy.js";
@@ -82,10 +82,13 @@ export function accessPage(page) {
   const source = page.watch(`/v1/acl/${kind}`, { every: 5000 });
   let search = "";
   const index = memo((/** @type {any[]} */ all) =>
-    all.map((thing) => ({
-      thing,
-      text: [thing.Name, thing.Description, thing.AccessorID, thing.ID, grants(thing)].join(" ").toLowerCase(),
-    })),
+    all
+      .map((thing) => ({
+        thing,
+        name: `${thing.DisplayName || thing.Name || thing.Description} ${thing.AccessorID ?? ""}`,
+        text: [thing.Name, thing.Description, thing.AccessorID, thing.ID, grants(thing)].join(" ").toLowerCase(),
+      }))
+      .sort(byName),
   );
   const rows = new Rows({
     name: "rows-access",
