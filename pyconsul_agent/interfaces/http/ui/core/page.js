@@ -2,6 +2,7 @@
 
 import { whyOld } from "./freshness.js";
 import { live } from "./live.js";
+import { remember } from "./route.js";
 
 /**
  * @typedef {import("./route.js").Route} Route
@@ -46,6 +47,24 @@ export class Page {
     this.#ends.push(source.listen(this.redraw));
     this.#sources.push(source);
     return source;
+  }
+
+  /**
+   * Choices such as a search or a filter, which are kept in the address unless they are the defaults.
+   * @template {Record<string, string>} T
+   * @param {T} defaults
+   * @returns {[T, (change: Partial<T>) => void]} the choices, and a function that changes them
+   */
+  choices(defaults) {
+    const names = Object.keys(defaults);
+    const inAddress = names.map((name) => [name, this.route.query.get(name) ?? defaults[name]]);
+    const chosen = /** @type {T} */ (Object.fromEntries(inAddress));
+    const choose = (/** @type {Partial<T>} */ change) => {
+      Object.assign(chosen, change);
+      remember(Object.fromEntries(names.map((name) => [name, chosen[name] === defaults[name] ? "" : chosen[name]])));
+      this.redraw();
+    };
+    return [chosen, choose];
   }
 
   /** Why the page's data is old, as a sentence; empty while it is current. Polled details report their own errors. */

@@ -65,15 +65,16 @@ export function go(address, { replace = false } = {}) {
 
 /**
  * Keeps a page's own choices (search, filter) in its address, so that they survive reloading and can be sent around.
- * @param {Record<string, string>} values
+ * @param {Record<string, string | undefined>} values
+ * @param {string} [path] another address of the same page
  */
-export function remember(values) {
+export function remember(values, path = location.pathname) {
   const query = new URLSearchParams(location.search);
   for (const [name, value] of Object.entries(values)) {
     if (value) query.set(name, value);
     else query.delete(name);
   }
-  history.replaceState(history.state, "", location.pathname + (query.size ? `?${query}` : ""));
+  history.replaceState(history.state, "", path + (query.size ? `?${query}` : ""));
 }
 
 /**

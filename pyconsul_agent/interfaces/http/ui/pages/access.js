@@ -80,7 +80,7 @@ export function accessPage(page) {
   const { title, one, about, cells, columns } = LISTS[kind];
   page.title = title;
   const source = page.watch(`/v1/acl/${kind}`, { every: 5000 });
-  let search = "";
+  const [wanted, want] = page.choices({ search: "" });
   const index = memo((/** @type {any[]} */ all) =>
     all
       .map((thing) => ({
@@ -112,6 +112,7 @@ export function accessPage(page) {
           "Anyone who can reach an agent has full access. To change that, set acl.enabled in every agent's configuration, servers first.",
         )
       : whenThere(source, () => {
+          const { search } = wanted;
           const shown = index(source.data).filter(matcher(search));
           return [
             h(
@@ -120,7 +121,7 @@ export function accessPage(page) {
               searchField({
                 value: search,
                 label: `Search ${title.toLowerCase()}`,
-                onChange: (text) => ((search = text), page.redraw()),
+                onChange: (text) => want({ search: text }),
               }),
             ),
             shown.length

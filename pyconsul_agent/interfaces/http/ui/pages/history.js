@@ -1,14 +1,16 @@
-/** The journal of changes: who did what and when, by kind, time and actor, or everything around a moment. */
+/** The journal of changes: who did what and when, by kind, time, actor and text, or everything around a moment. */
 
 import { Page } from "../core/page.js";
 import { go, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
 import { mayHideItems } from "../model/rights.js";
 import { actorName } from "../model/actors.js";
+import { watchSearch } from "../model/history-search.js";
 import { changesPath, rowsOf, whyUnknown } from "../model/journal.js";
-import { moment } from "../model/words.js";
+import { count, moment } from "../model/words.js";
 import { commitsView } from "../parts/commits.js";
 import { choices, pageHead } from "../parts/page-head.js";
+import { searchField } from "../parts/search.js";
 import { timeView } from "../parts/since.js";
 import { denied, empty, loading } from "../parts/states.js";
 
@@ -17,7 +19,18 @@ import { denied, empty, loading } from "../parts/states.js";
  * @typedef {Record<typeof FILTERS[number], string>} Filters as in the address
  */
 
-const FILTERS = /** @type {const} */ (["kind", "about", "type", "op", "actor", "since", "until", "at", "before"]);
+const FILTERS = /** @type {const} */ ([
+  "kind",
+  "about",
+  "type",
+  "op",
+  "actor",
+  "since",
+  "until",
+  "at",
+  "before",
+  "search",
+]);
 const INTENTIONS = "service-intentions";
 const ROWS_MAX = 200;
 /** On each side of a moment. */
@@ -45,11 +58,19 @@ export function historyPage(page) {
   let sources;
   /** @type {Page | undefined} */
   let own;
+  /** @type {ReturnType<typeof watchSearch> | undefined} */
+  let searching;
+  let asked = "";
   page.moved = () => {
+    filters = filtersOf(page.route.query);
+    // A typed letter needs no new request.
+    const wanted = JSON.stringify({ ...filters, search: Boolean(filters.search) });
+    if (wanted === asked) return;
+    asked = wanted;
     own?.stop();
     const asking = (own = new Page(page.route, page.redraw));
-    filters = filtersOf(page.route.query);
-    sources = pathsOf(filters).map((path) => asking.watch(path, EVERY));
+    searching = filters.search ? watchSearch(asking, { ...parametersOf(filters), ...spanOf(filters) }) : undefined;
+    sources = searching ? [searching.latest] : pathsOf(filters).map((path) => asking.watch(path, EVERY));
   };
   page.onStop(() => own?.stop());
   page.moved();
@@ -65,7 +86,8 @@ export function historyPage(page) {
           : "Who changed what, and when. Select a time to see the changes around it.",
       }),
       filtersView(filters, new Set(actors)),
-      resultView(filters, sources),
+      unavailableView(sources) ??
+        (searching ? foundView(filters, searching.find(filters.search, ROWS_MAX)) : resultView(filters, sources)),
       notesView(sources, actors),
     ];
   };
@@ -85,19 +107,29 @@ function instantOf(text) {
   return new Date(text).toJSON() ?? "";
 }
 
-/** Around a moment each side has a limit of its own, so that a busy minute does not hide the moment. @param {Filters} filters */
-function pathsOf({ kind, about, at, ...others }) {
+/** What the journal itself can filter by. @param {Filters} filters */
+function parametersOf({ kind, about, at, search, ...others }) {
   const { kinds, about: [subject] = [] } = KINDS[kind];
-  const common = { ...others, kind: kinds, limit: ROWS_MAX, "node-checks": subject === "service" && Boolean(about) };
-  const asked = subject ? { ...common, [subject]: about } : common;
-  if (!at) return [changesPath({ ...asked, newest: true })];
-  const [since, middle, until] = [-AROUND_MS, 1, AROUND_MS].map((step) =>
-    new Date(Date.parse(at) + step).toISOString(),
-  );
-  return [
-    changesPath({ ...asked, since, until: middle, newest: true }),
-    changesPath({ ...asked, since: middle, until }),
-  ];
+  const common = { ...others, kind: kinds, "node-checks": subject === "service" && Boolean(about) };
+  return subject ? { ...common, [subject]: about } : common;
+}
+
+/** @param {Filters} filters */
+function spanOf({ at, since, until }) {
+  return at ? { since: shifted(at, -AROUND_MS), until: shifted(at, AROUND_MS) } : { since, until };
+}
+
+/** @param {string} instant @param {number} ms */
+function shifted(instant, ms) {
+  return new Date(Date.parse(instant) + ms).toISOString();
+}
+
+/** Around a moment each side has a limit of its own, so that a busy minute does not hide the moment. @param {Filters} filters */
+function pathsOf(filters) {
+  const asked = { ...parametersOf(filters), ...spanOf(filters), limit: ROWS_MAX };
+  if (!filters.at) return [changesPath({ ...asked, newest: true })];
+  const middle = shifted(filters.at, 1);
+  return [changesPath({ ...asked, until: middle, newest: true }), changesPath({ ...asked, since: middle })];
 }
 
 /** @param {Filters} filters @param {Set<string>} seen the actors of what is shown */
@@ -127,11 +159,20 @@ function filtersView(filters, seen) {
   const actors = [...new Set([filters.actor, ...seen])].filter((actor) => actor && actor !== "hidden");
   const { about } = KINDS[filters.kind];
   return [
-    choices(
-      "Kind",
-      Object.entries(KINDS).map(([value, { label }]) => ({ value, label })),
-      filters.kind,
-      (kind) => want({ kind, about: "", type: "" }),
+    h(
+      "div",
+      { class: "tools", key: "tools" },
+      searchField({
+        value: filters.search,
+        label: "Search by name, author or text",
+        onChange: (search) => want({ search }),
+      }),
+      choices(
+        "Kind",
+        Object.entries(KINDS).map(([value, { label }]) => ({ value, label })),
+        filters.kind,
+        (kind) => want({ kind, about: "", type: "" }),
+      ),
     ),
     h(
       "div",
@@ -172,18 +213,41 @@ function timeInput(instant, onChange) {
   });
 }
 
+/** Null if the journal answers. @param {Live[]} sources */
+function unavailableView(sources) {
+  const refusal = sources.find((source) => source.error?.trouble === "denied")?.error;
+  if (refusal) return [denied(refusal)];
+  const unknown = sources.map(whyUnknown).find(Boolean);
+  return unknown ? empty("History is unavailable", unknown) : null;
+}
+
+/** @param {Filters} filters @param {string} words @param {Partial<Filters>} change */
+function pageLink(filters, words, change) {
+  const href = toHistory({ ...filters, before: "", ...change });
+  return h("p", { class: "more", key: words }, h("a", { href }, words));
+}
+
+/** @param {Filters} filters @param {import("../model/history-search.js").Found} found */
+function foundView(filters, { rows, searched, before, isLoading, failed }) {
+  const hidden = mayHideItems() ? " Access control may hide others." : "";
+  const scope = `${count(rows.length, "match", "matches")} in ${before ? "the latest " : ""}${count(searched, "change")}.`;
+  return [
+    filters.before && pageLink(filters, "Back to the latest", {}),
+    h("p", { class: "soft", role: "status", key: "found" }, isLoading ? "Searching …" : scope + hidden),
+    commitsView(rows, { marked: Date.parse(filters.at) }),
+    failed && h("p", { class: "problem" }, `Earlier changes could not be searched. ${whyUnknown(failed)}`),
+    before > 0 && !isLoading && pageLink(filters, "Search earlier changes", { before: String(before) }),
+  ];
+}
+
 /** @param {Filters} filters @param {Live[]} sources the earlier first */
 function resultView(filters, sources) {
-  const refusal = sources.find((source) => source.error?.trouble === "denied")?.error;
-  if (refusal) return denied(refusal);
-  const unknown = sources.map(whyUnknown).find(Boolean);
-  if (unknown) return empty("History is unavailable", unknown);
   const answers = sources.map(rowsOf).filter((answer) => answer !== null);
   if (answers.length < sources.length) return loading();
   const [earlier, later] = answers;
   const rows = answers.flatMap((answer) => answer.all);
   const link = (/** @type {string} */ words, /** @type {Partial<Filters>} */ change) =>
-    h("p", { class: "more", key: words }, h("a", { href: toHistory({ ...filters, before: "", ...change }) }, words));
+    pageLink(filters, words, change);
   const cut = earlier.isCut ? earlier.all[0]?.Index : undefined;
   // The next page begins with the commit that was cut, unless that commit fills a page.
   const isFilled = earlier.all.at(-1)?.Index === cut;

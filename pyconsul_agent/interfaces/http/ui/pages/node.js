@@ -46,8 +46,7 @@ export function nodePage(page) {
   const summary = page.watch(SUMMARY);
   const members = page.watch(MEMBERS, { every: 60_000 });
   const journal = new Journal(page, node, `node=${encodeURIComponent(name)}`);
-  /** @type {{ span?: string }} */
-  const state = {};
+  const range = page.choices({ span: "" });
   const ofNode = new Runs(page, `node=${encodeURIComponent(name)}`);
 
   const diagnosis = page.watch(DIAGNOSIS, { every: 5000 });
@@ -130,7 +129,7 @@ export function nodePage(page) {
                         )
                       : h("p", { class: "soft" }, "This node has no checks of its own."),
                   ),
-                  timelineView({ journal, checks: fleetOf(summary).marked(Checks), state, redraw: page.redraw }),
+                  timelineView({ journal, checks: fleetOf(summary).marked(Checks), range }),
                   servicesView(node.data, fleetOf(summary), journal, runs),
                 ),
                 h(

@@ -1,7 +1,7 @@
 /** Every node with its own health, and its services as columns. */
 
 import { memo } from "../core/page.js";
-import { remember, to } from "../core/route.js";
+import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth, byName, matcher, nodeHealth, NODES } from "../model/catalog.js";
 import { distancesFrom } from "../model/distance.js";
@@ -25,17 +25,7 @@ export function nodesPage(page) {
   const summary = page.watch(SUMMARY);
   const coordinates = page.watch("/v1/coordinate/nodes", { every: 30_000 });
   const agent = page.watch(SELF, { every: 600_000 });
-  const { query } = page.route;
-  const wanted = {
-    search: query.get("search") ?? "",
-    health: query.get("health") ?? "",
-    sort: query.get("sort") ?? "health",
-  };
-  const want = (/** @type {Partial<typeof wanted>} */ change) => {
-    Object.assign(wanted, change);
-    remember({ ...wanted, sort: wanted.sort === "health" ? "" : wanted.sort });
-    page.redraw();
-  };
+  const [wanted, want] = page.choices({ search: "", health: "", sort: "health" });
 
   /** @type {Map<string, number>} */
   let away = new Map();

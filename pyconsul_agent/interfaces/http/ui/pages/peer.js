@@ -34,13 +34,10 @@ export function peerPage(page) {
   const peerings = watchPeerings(page);
   const exports = watchExports(page);
   const names = serviceNames(page);
-  let search = "";
-  const onChange = (/** @type {string} */ value) => {
-    search = value;
-    page.redraw();
-  };
+  const [wanted, want] = page.choices({ search: "" });
   return () => {
     const peering = peeringNamed(peerings, name);
+    const { search } = wanted;
     const deletion = h("button", { type: "button", onclick: () => void deletePeering(name) }, "Delete");
     return [
       pageHead({
@@ -58,7 +55,7 @@ export function peerPage(page) {
         return [
           (peering.State === "FAILING" || importsOf(peering).length > 0) && lastSeenNote(peering, peerings),
           facts(peering),
-          searchField({ value: search, label: "Search services", onChange }),
+          searchField({ value: search, label: "Search services", onChange: (text) => want({ search: text }) }),
           servicesView("Imported", importsOf(peering), search, (service) => to("peers", name, service)),
           exported
             ? servicesView("Exported", exported, search, exportedAddress)

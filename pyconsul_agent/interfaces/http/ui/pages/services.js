@@ -1,7 +1,7 @@
 /** Every service, worst first: searched by name, tag or node. */
 
 import { memo } from "../core/page.js";
-import { remember, to } from "../core/route.js";
+import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth, byName, matcher } from "../model/catalog.js";
 import { countsAsTroubled, fleetOf, SUMMARY } from "../model/fleet.js";
@@ -33,17 +33,7 @@ const FILTERS = {
 export function servicesPage(page) {
   page.title = "Services";
   const source = page.watch(SUMMARY);
-  const { query } = page.route;
-  const wanted = {
-    search: query.get("search") ?? "",
-    health: query.get("health") ?? "",
-    sort: query.get("sort") ?? "health",
-  };
-  const want = (/** @type {Partial<typeof wanted>} */ change) => {
-    Object.assign(wanted, change);
-    remember({ ...wanted, sort: wanted.sort === "health" ? "" : wanted.sort });
-    page.redraw();
-  };
+  const [wanted, want] = page.choices({ search: "", health: "", sort: "health" });
 
   // Sorted before it is filtered: then a typed letter costs no sorting.
   const sort = memo((/** @type {ServiceHealth[]} */ all, /** @type {string} */ order) =>

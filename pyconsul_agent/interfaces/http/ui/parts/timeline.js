@@ -12,6 +12,7 @@ import { loading } from "./states.js";
 /**
  * @typedef {import("../model/journal.js").Row} Row
  * @typedef {import("../model/types.js").Check} Check
+ * @typedef {[{ span: string }, (change: { span: string }) => void]} Range see `Page.choices`; empty for one that fits
  * @typedef {{ id: string, label: string, detail: string, from: number, first: string, rows: Row[] }} Lane
  *   `first`: its health at `from`, where its past begins; empty if it was not there
  */
@@ -20,7 +21,7 @@ const SPANS = [
   { value: "600", label: "10 min" },
   { value: "3600", label: "1 hour" },
   { value: "86400", label: "1 day" },
-  { value: "", label: "All" },
+  { value: "all", label: "All" },
 ];
 const LANES_MAX = 30;
 const EVENTS_MAX = 30;
@@ -28,10 +29,10 @@ const WIDTH = 1000;
 
 /**
  * @param {{ journal: import("../model/journal.js").Journal, checks: Check[], nodes?: Set<string>,
- *   isRelated?: (row: Row) => boolean, state: { span?: string }, redraw: () => void }} options `checks` as they are now;
+ *   isRelated?: (row: Row) => boolean, range: Range }} options `checks` as they are now;
  *   `isRelated` chooses changes of `nodes` beyond the journal's subject
  */
-export function timelineView({ journal, checks, nodes = new Set(), isRelated = () => false, state, redraw }) {
+export function timelineView({ journal, checks, nodes = new Set(), isRelated = () => false, range: [wanted, want] }) {
   const { own, recent, unknown } = journal;
   const section = (/** @type {import("../core/view.js").Child[]} */ ...content) =>
     h("section", { class: "timeline", "aria-labelledby": "timeline", key: "timeline" }, content);
@@ -53,14 +54,14 @@ export function timelineView({ journal, checks, nodes = new Set(), isRelated = (
   const short = [...ofNodes.values()].filter((answer) => answer.from > own.from);
   const from = Math.max(own.from, ...short.map((answer) => answer.from));
   const end = Math.max(Date.now(), rows.at(-1)?.at ?? 0);
-  const span = state.span ?? fittingSpan(lanes, own.from, end);
-  const start = span ? end - Number(span) * 1000 : Math.min(own.from, end - 1000);
+  const span = SPANS.some(({ value }) => value === wanted.span) ? wanted.span : fittingSpan(lanes, own.from, end);
+  const start = span !== "all" ? end - Number(span) * 1000 : Math.min(own.from, end - 1000);
   return section(
     h(
       "div",
       { class: "split" },
       title,
-      lanes.length > 0 && choices("Time range", SPANS, span, (chosen) => ((state.span = chosen), redraw())),
+      lanes.length > 0 && choices("Time range", SPANS, span, (chosen) => want({ span: chosen })),
     ),
     lanes.length
       ? [
@@ -89,7 +90,7 @@ export function timelineView({ journal, checks, nodes = new Set(), isRelated = (
 function fittingSpan(lanes, from, end) {
   const oldest = Math.min(...lanes.map((lane) => lane.rows.at(-1)?.at ?? from));
   return (
-    SPANS.find(({ value }) => end - Number(value) * 1000 < oldest && end - Number(value) * 1000 > from)?.value ?? ""
+    SPANS.find(({ value }) => end - Number(value) * 1000 < oldest && end - Number(value) * 1000 > from)?.value ?? "all"
   );
 }
 
