@@ -1,7 +1,7 @@
 /** Starts the interface: draws the shell, and the page that belongs to the address. */
 
 import { onUnknownToken, OWN_TOKEN, Refusal } from "./core/api.js";
-import { forgetAll, live, restartAll } from "./core/live.js";
+import { forgetAll, live, onFailures, restartAll } from "./core/live.js";
 import { doubt, onDoubt, watchFreshness } from "./core/freshness.js";
 import { Page } from "./core/page.js";
 import { follow, go, route, toDatacenter } from "./core/route.js";
@@ -12,6 +12,7 @@ import { forgetDrafts } from "./model/draft.js";
 import { fleetOf, SUMMARY } from "./model/fleet.js";
 import { keepRolesCurrent, watchProblems } from "./model/problems.js";
 import { forgetRights, onRights } from "./model/rights.js";
+import { watchUnattended } from "./model/unattended.js";
 import { mayCloseDialogs } from "./parts/dialog.js";
 import { loginByCode, onLogin } from "./parts/login.js";
 import { notice } from "./parts/notice.js";
@@ -47,6 +48,7 @@ function startFrame() {
   const self = watchLogin(made);
   watchFreshness(made);
   watchProblems(made, redrawAll);
+  watchUnattended(made, summary, redrawAll);
   keepRolesCurrent(made, summary);
   const about = () => ({
     datacenters: datacenters.data ?? [],
@@ -141,6 +143,7 @@ onDoubt((before) => {
   redrawAll();
   if (before === "lost" && !doubt()) notice("The agent is responding again.");
 });
+onFailures(() => page?.redraw());
 onRights(() => page?.redraw());
 onActors(() => page?.redraw());
 onLogin(() => {

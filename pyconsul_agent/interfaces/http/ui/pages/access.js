@@ -3,7 +3,7 @@
 import { memo } from "../core/page.js";
 import { to } from "../core/route.js";
 import { h } from "../core/view.js";
-import { matcher } from "../model/catalog.js";
+import { byName, matcher } from "../model/catalog.js";
 import { grants } from "../model/access.js";
 import { may } from "../model/rights.js";
 import { copyable } from "../parts/copy.js";
@@ -80,12 +80,15 @@ export function accessPage(page) {
   const { title, one, about, cells, columns } = LISTS[kind];
   page.title = title;
   const source = page.watch(`/v1/acl/${kind}`, { every: 5000 });
-  let search = "";
+  const [wanted, want] = page.choices({ search: "" });
   const index = memo((/** @type {any[]} */ all) =>
-    all.map((thing) => ({
-      thing,
-      text: [thing.Name, thing.Description, thing.AccessorID, thing.ID, grants(thing)].join(" ").toLowerCase(),
-    })),
+    all
+      .map((thing) => ({
+        thing,
+        name: `${thing.DisplayName || thing.Name || thing.Description} ${thing.AccessorID ?? ""}`,
+        text: [thing.Name, thing.Description, thing.AccessorID, thing.ID, grants(thing)].join(" ").toLowerCase(),
+      }))
+      .sort(byName),
   );
   const rows = new Rows({
     name: "rows-access",
@@ -109,6 +112,7 @@ export function accessPage(page) {
           "Anyone who can reach an agent has full access. To change that, set acl.enabled in every agent's configuration, servers first.",
         )
       : whenThere(source, () => {
+          const { search } = wanted;
           const shown = index(source.data).filter(matcher(search));
           return [
             h(
@@ -117,7 +121,7 @@ export function accessPage(page) {
               searchField({
                 value: search,
                 label: `Search ${title.toLowerCase()}`,
-                onChange: (text) => ((search = text), page.redraw()),
+                onChange: (text) => want({ search: text }),
               }),
             ),
             shown.length
