@@ -47,6 +47,8 @@ class Receiver(Record, kw_only=True):
     """The minimum severity that is sent to this receiver."""
     services: tuple[str, ...] = ()
     """If set, the receiver is notified only about these services and about failed nodes that run one of them."""
+    ui_url: str = ""
+    """The address of the web interface that messages link to, with a final slash. Empty for no links."""
     twin: int = 0
     """The number of earlier receivers that have the same name, URL, format and filters."""
 
@@ -175,6 +177,21 @@ class Standby(GoStruct):
     service: str = wire("ServiceName", default="")
 
 
+class Vacancy(GoStruct):
+    """A role without a holder, and the instance that held it until the commit `index`."""
+
+    service: str = wire("ServiceName", default="")
+    role: str = wire("Role", default="")
+    node: str = wire("Node", default="")
+    """Empty, like `service_id` and `reason`, for a reader who may not read this node."""
+    service_id: str = wire("ServiceID", default="")
+    reason: str = wire("Reason", default="")
+    """The output of the check whose failure began the vacancy, or what else did."""
+    since: str = wire("Since", default="")
+    """The time of that commit. Empty if it is known only from replaying the log."""
+    index: int = wire("Index", default=0)
+
+
 class ProblemList(GoStruct):
     """The reply of `Problem.List`. `hidden` counts the problems that the token may not read."""
 
@@ -183,6 +200,8 @@ class ProblemList(GoStruct):
     maintenance: tuple[Problem, ...] = newer_field("Maintenance", default=())
     """The machines and services that maintenance still excuses."""
     standbys: tuple[Standby, ...] = newer_field("Standbys", default=())
+    vacancies: tuple[Vacancy, ...] = newer_field("Vacancies", default=())
+    """The vacant roles whose last holder is known."""
 
 
 class DismissRequest(WriteRequest):

@@ -174,6 +174,20 @@ def test_it(consul_env, client, round):
 
 
 @pytest.mark.heavy
+def test_agent_that_a_fixture_requests_at_run_time_is_the_agent_of_the_test(tests):
+    code = """
+import os, pytest
+@pytest.fixture(params=["consul", "consul_session"])
+def agent(request):
+    return request.getfixturevalue(request.param)
+def test_it(agent, consul_env):
+    assert os.environ["CONSUL_HTTP_ADDR"] == str(agent.http)
+"""
+    outcome, output = tests(code)
+    assert outcome == {"passed": 2}, output
+
+
+@pytest.mark.heavy
 def test_agent_of_the_url_option_is_reachable(tests, developers):
     code = """
 import os, requests
@@ -244,3 +258,29 @@ def test_server_in_this_process_is_reachable_once_it_is_there(monkeypatch, tmp_p
                 server.bind(address)
             server.listen()
             connect(address, family)
+
+
+def test_patch_of_a_wider_fixture_outlasts_the_test_in_which_it_began():
+    def banned(sock, address):
+        raise PermissionError("the project bans the network")
+
+    guard = SocketGuard([], "", Run(os.getpid(), 0))
+    with pytest.MonkeyPatch.context() as patch:
+        with guard.installed():
+            patch.setattr(socket.socket, "connect", banned)
+        assert socket.socket.connect is banned
+        with guard.installed():
+            pass
+        assert socket.socket.connect is banned
+    with guard.installed():
+        pass
+    assert "connect" not in vars(socket.socket)
+
+
+def test_datagram_is_not_a_request_to_the_agent():
+    with socket.socket(type=socket.SOCK_DGRAM) as server, socket.socket(type=socket.SOCK_DGRAM) as client:
+        server.bind(("127.0.0.1", 0))
+        with SocketGuard([f"127.0.0.1:{server.getsockname()[1]}"], "", Run(os.getpid(), 0)).installed():
+            client.connect(server.getsockname())
+            client.send(b"x")
+        assert server.recv(1) == b"x"

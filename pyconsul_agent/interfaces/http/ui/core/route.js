@@ -29,9 +29,9 @@ export function toDatacenter(dc, ...parts) {
 }
 
 /** The address of the history with these filters. @param {Record<string, string>} filters */
-export function toHistory(filters) {
+export function toHistory(filters, dc = route().dc) {
   const query = new URLSearchParams(Object.entries(filters).filter(([, value]) => value));
-  return to("history") + (query.size ? `?${query}` : "");
+  return toDatacenter(dc, "history") + (query.size ? `?${query}` : "");
 }
 
 /**
@@ -65,15 +65,16 @@ export function go(address, { replace = false } = {}) {
 
 /**
  * Keeps a page's own choices (search, filter) in its address, so that they survive reloading and can be sent around.
- * @param {Record<string, string>} values
+ * @param {Record<string, string | undefined>} values
+ * @param {string} [path] another address of the same page
  */
-export function remember(values) {
+export function remember(values, path = location.pathname) {
   const query = new URLSearchParams(location.search);
   for (const [name, value] of Object.entries(values)) {
     if (value) query.set(name, value);
     else query.delete(name);
   }
-  history.replaceState(history.state, "", location.pathname + (query.size ? `?${query}` : ""));
+  history.replaceState(history.state, "", path + (query.size ? `?${query}` : ""));
 }
 
 /**

@@ -1,7 +1,7 @@
 /** Every service, worst first: searched by name, tag or node. */
 
 import { memo } from "../core/page.js";
-import { remember, to } from "../core/route.js";
+import { to } from "../core/route.js";
 import { h } from "../core/view.js";
 import { byHealth, byName, matcher } from "../model/catalog.js";
 import { countsAsTroubled, fleetOf, SUMMARY } from "../model/fleet.js";
@@ -33,17 +33,7 @@ const FILTERS = {
 export function servicesPage(page) {
   page.title = "Services";
   const source = page.watch(SUMMARY);
-  const { query } = page.route;
-  const wanted = {
-    search: query.get("search") ?? "",
-    health: query.get("health") ?? "",
-    sort: query.get("sort") ?? "health",
-  };
-  const want = (/** @type {Partial<typeof wanted>} */ change) => {
-    Object.assign(wanted, change);
-    remember({ ...wanted, sort: wanted.sort === "health" ? "" : wanted.sort });
-    page.redraw();
-  };
+  const [wanted, want] = page.choices({ search: "", health: "", sort: "health" });
 
   // Sorted before it is filtered: then a typed letter costs no sorting.
   const sort = memo((/** @type {ServiceHealth[]} */ all, /** @type {string} */ order) =>
@@ -95,7 +85,7 @@ export function servicesPage(page) {
           ),
         ),
         h("p", { class: "unseen", role: "status", key: "count" }, count(shown.length, "service")),
-        shown.length ? rows.show(shown, wanted.sort) : nothing(all.length, wanted.search, seesAll),
+        shown.length ? rows.show(shown, wanted.sort) : nothing(fleetOf(source), wanted.search),
       ];
     }),
   ];
@@ -116,13 +106,19 @@ function serviceRow(service) {
   };
 }
 
-/** @param {number} all @param {string} search @param {boolean} seesAll */
-function nothing(all, search, seesAll) {
-  if (!all)
+/** @param {import("../model/fleet.js").Fleet} fleet @param {string} search */
+function nothing({ listed, seesAll, troubledNodes }, search) {
+  if (!listed.length)
     return emptyList(
       "No services yet",
       "A service appears here as soon as an agent registers it, from a config file or with PUT /v1/agent/service/register.",
       !seesAll,
+    );
+  if (!search && troubledNodes)
+    return empty(
+      "No service needs attention by itself",
+      "An instance on a failing node counts as that node's problem, as long as its service has a healthy one left.",
+      h("a", { href: `${to("nodes")}?health=trouble` }, `See the ${count(troubledNodes, "failing node")}`),
     );
   return empty(
     "No service matches",
