@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import consul_unit, download_copy, releases, switched, systemd
+from pyconsul_agent.cli import agent_process, consul_unit, download_copy, releases, switched, systemd
 from pyconsul_agent.cli.commands import install, install_as_consul, install_in_unit, upgrade
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.download import BUILD_FILE, REFUSED_PACKAGE_FILE
@@ -236,3 +236,16 @@ def test_upgrade_while_an_image_is_built_moves_the_launcher(installed, machine, 
     installed.run_from(make_download(tmp_path / "next", "2"))
     assert command("upgrade")[0] == 0
     assert Path(machine.program).read_text().startswith(f"#!{releases.RELEASES_DIR}/2/libexec/consul -EP\n")
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_upgrade_leaves_a_consul_alone_that_was_installed_later(installed, machine, tmp_path, monkeypatch, is_link):
+    assert command("install", "-as-consul")[0] == 0
+    (program := Path(machine.program)).unlink()
+    write(other := tmp_path / "local/consul", "Consul")
+    (program.symlink_to if is_link else program.hardlink_to)(other)
+    monkeypatch.setattr(agent_process, "find_all", lambda: [SimpleNamespace(unit="discovery.service", is_ours=False)])
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    code, out, _ = command("upgrade")
+    assert code == 0 and "systemctl start" not in out
+    assert program.read_text() == "Consul" and switched.launched_release().name == "2"
