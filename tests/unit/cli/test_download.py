@@ -249,3 +249,16 @@ def test_upgrade_leaves_a_consul_alone_that_was_installed_later(installed, machi
     code, out, _ = command("upgrade")
     assert code == 0 and "systemctl start" not in out
     assert program.read_text() == "Consul" and switched.launched_release().name == "2"
+
+
+@pytest.mark.parametrize("is_provided", [False, True])
+def test_unit_that_was_copied_by_hand_follows_the_command(installed, machine, tmp_path, monkeypatch, is_provided):
+    assert not is_provided or command("install", "-as-consul")[0] == 0
+    old, installed.state = releases.linked_environment(), "active running"
+    monkeypatch.setattr(releases, "running_agents", lambda: {7: old})
+    monkeypatch.setattr(consul_unit, "hold", lambda _: pytest.fail("the operator's unit was touched"))
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    write(systemd.UNIT_FILE, f"[Service]\nExecStart={old}/bin/pyconsul agent\n")  # a later upgrade would delete that
+    assert "was not written by install" in command("upgrade")[2] and releases.linked_environment() == old
+    write(systemd.UNIT_FILE, f"[Service]\nExecStart={releases.COMMAND_PATH} agent\n")
+    assert "Restart it yourself" in command("upgrade")[2] and releases.linked_environment().name == "2"
