@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -38,7 +39,9 @@ def require_own_unit(consul: AgentProcess) -> None:
             "unit does nothing else, name Consul in its Description"
         )
     # A unit for Consul may have helpers, if systemd ends them with it. Otherwise the next start would add a second one.
-    if (not is_named or properties["KillMode"] in ("process", "none")) and (names := _other_programs(consul)):
+    if is_named and properties["KillMode"] not in ("process", "none"):
+        return
+    if names := _other_programs(_read_processes(unit), consul.pid, counts_daemons=not is_named):
         raise Failure(
             f"{unit} also runs {', '.join(names)}, which the switch would disturb. Give Consul a unit of its own. If "
             "these are its helpers, name Consul in the unit's Description, and set KillMode=control-group"
@@ -54,10 +57,13 @@ def _has_script_for_consul(exec_start: str) -> bool:
     return False
 
 
-def _other_programs(consul: AgentProcess) -> list[str]:
-    """Return the unit's programs that have not started the agent, were not started by it, and do not read its log."""
-    processes = _read_processes(consul.unit)
-    own_pids = {consul.pid}
+def _other_programs(processes: dict[int, _Process], agent_pid: int, *, counts_daemons: bool) -> list[str]:
+    """Return the unit's programs that have not started the agent, were not started by it, and do not read its log.
+
+    A daemon has no parent in the unit, such as a proxy that a watch handler has started. A wrapper's `sleep` is no
+    program of its own.
+    """
+    own_pids = {agent_pid}
     while related_pids := {
         pid
         for pid, process in processes.items()
@@ -65,10 +71,20 @@ def _other_programs(consul: AgentProcess) -> list[str]:
         if pid not in own_pids and (process.parent == own_pid or process.input in processes[own_pid].outputs)
     }:
         own_pids |= related_pids
-    pid = consul.pid
+    starters = set(_lineage(processes, agent_pid))
+    names = {
+        process.name
+        for pid, process in processes.items()
+        if pid not in own_pids | starters and (counts_daemons or starters.intersection(_lineage(processes, pid)))
+    }
+    return sorted(names - {"sleep"})
+
+
+def _lineage(processes: dict[int, _Process], pid: int) -> Iterator[int]:
+    """Yield a process and its ancestors in the unit."""
     while pid in processes:
-        own_pids.add(pid := processes[pid].parent)
-    return sorted({process.name for pid, process in processes.items() if pid not in own_pids})
+        yield pid
+        pid = processes[pid].parent
 
 
 def _read_processes(unit: str) -> dict[int, _Process]:
