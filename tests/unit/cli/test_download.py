@@ -111,6 +111,26 @@ def test_added_package_is_copied_with_its_own_dependencies(installed, tmp_path):
     assert (new / SITE / "shop-1.dist-info/REQUESTED").exists() and "shop==1" in installed.pip_commands[0]
 
 
+def test_added_package_gets_what_it_needs_after_a_source(installed, tmp_path):
+    add_package(releases.linked_environment(), "shop", "idna<3", is_requested=True)
+    add_package(releases.linked_environment(), "idna")
+    write(tmp_path / "source.whl")
+    assert command("upgrade", f"{tmp_path}/source.whl")[0] == 0
+    assert installed.pip_commands[-1][-2:] == ["--disable-pip-version-check", "shop==1"]
+
+
+def test_update_of_an_added_package_is_no_departure_from_the_lock(installed, monkeypatch):
+    def update(words, *_):
+        shutil.rmtree((release := releases.environment_directory(words)) / SITE / "shop-1.dist-info")
+        (release / SITE / "shop/__init__.py").unlink()
+        add_package(release, "shop", version="2", is_requested=True)
+
+    add_package(releases.linked_environment(), "shop", is_requested=True)
+    monkeypatch.setattr(releases, "_run", update)
+    code, out, err = command("upgrade", "-with=shop")
+    assert code == 0 and out.startswith("Installed") and "locked" not in err
+
+
 def test_nothing_is_copied_to_another_python(tmp_path):
     add_package(tmp_path / "old", "shop")
     (tmp_path / "old/pyvenv.cfg").touch()
