@@ -282,3 +282,6 @@ def test_unit_that_was_copied_by_hand_follows_the_command(installed, machine, tm
     assert "was not written by install" in command("upgrade")[2] and releases.linked_environment() == old
     write(systemd.UNIT_FILE, f"[Service]\nExecStart={releases.COMMAND_PATH} agent\n")
     assert "Restart it yourself" in command("upgrade")[2] and releases.linked_environment().name == "2"
+    if is_provided:
+        monkeypatch.setattr(releases, "running_agents", lambda: {8: releases.RELEASES_DIR / "2"})
+        assert "Restart it yourself" in command("upgrade", "-rollback")[2] and releases.linked_environment() == old
