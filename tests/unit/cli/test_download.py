@@ -285,3 +285,12 @@ def test_unit_that_was_copied_by_hand_follows_the_command(installed, machine, tm
     if is_provided:
         monkeypatch.setattr(releases, "running_agents", lambda: {8: releases.RELEASES_DIR / "2"})
         assert "Restart it yourself" in command("upgrade", "-rollback")[2] and releases.linked_environment() == old
+
+
+@pytest.mark.parametrize("is_consul", [False, True])
+def test_removal_disables_a_roles_unit_only_if_it_runs_pyconsul(installed, machine, is_consul):
+    assert command("install", "-as-consul")[0] == 0
+    write(systemd.UNIT_FILE.with_name(machine.unit), f"ExecStart={'/srv/consul' if is_consul else machine.program}")
+    installed.state = "activating auto-restart"
+    assert command("install", "-remove")[0] == 0
+    assert (installed.state == "activating auto-restart") == is_consul
