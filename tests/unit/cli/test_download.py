@@ -11,7 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import consul_unit, download_copy, releases, switched, systemd
+from pyconsul_agent.cli import agent_process, consul_unit, download_copy, releases, switched, systemd
 from pyconsul_agent.cli.commands import install, install_as_consul, install_in_unit, upgrade
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.download import BUILD_FILE, REFUSED_PACKAGE_FILE
@@ -109,6 +109,26 @@ def test_added_package_is_copied_with_its_own_dependencies(installed, tmp_path):
     new = releases.linked_environment()
     assert {path.parent.name for path in new.glob(f"{SITE}/*/__init__.py")} == {"pyconsul_agent", "shop", "stock_list"}
     assert (new / SITE / "shop-1.dist-info/REQUESTED").exists() and "shop==1" in installed.pip_commands[0]
+
+
+def test_added_package_gets_what_it_needs_after_a_source(installed, tmp_path):
+    add_package(releases.linked_environment(), "shop", "idna<3", is_requested=True)
+    add_package(releases.linked_environment(), "idna")
+    write(tmp_path / "source.whl")
+    assert command("upgrade", f"{tmp_path}/source.whl")[0] == 0
+    assert installed.pip_commands[-1][-2:] == ["--disable-pip-version-check", "shop==1"]
+
+
+def test_update_of_an_added_package_is_no_departure_from_the_lock(installed, monkeypatch):
+    def update(words, *_):
+        shutil.rmtree((release := releases.environment_directory(words)) / SITE / "shop-1.dist-info")
+        (release / SITE / "shop/__init__.py").unlink()
+        add_package(release, "shop", version="2", is_requested=True)
+
+    add_package(releases.linked_environment(), "shop", is_requested=True)
+    monkeypatch.setattr(releases, "_run", update)
+    code, out, err = command("upgrade", "-with=shop")
+    assert code == 0 and out.startswith("Installed") and "locked" not in err
 
 
 def test_nothing_is_copied_to_another_python(tmp_path):
@@ -236,3 +256,41 @@ def test_upgrade_while_an_image_is_built_moves_the_launcher(installed, machine, 
     installed.run_from(make_download(tmp_path / "next", "2"))
     assert command("upgrade")[0] == 0
     assert Path(machine.program).read_text().startswith(f"#!{releases.RELEASES_DIR}/2/libexec/consul -EP\n")
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+def test_upgrade_leaves_a_consul_alone_that_was_installed_later(installed, machine, tmp_path, monkeypatch, is_link):
+    assert command("install", "-as-consul")[0] == 0
+    (program := Path(machine.program)).unlink()
+    write(other := tmp_path / "local/consul", "Consul")
+    (program.symlink_to if is_link else program.hardlink_to)(other)
+    monkeypatch.setattr(agent_process, "find_all", lambda: [SimpleNamespace(unit="discovery.service", is_ours=False)])
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    code, out, _ = command("upgrade")
+    assert code == 0 and "systemctl start" not in out
+    assert program.read_text() == "Consul" and switched.launched_release().name == "2"
+
+
+@pytest.mark.parametrize("is_provided", [False, True])
+def test_unit_that_was_copied_by_hand_follows_the_command(installed, machine, tmp_path, monkeypatch, is_provided):
+    assert not is_provided or command("install", "-as-consul")[0] == 0
+    old, installed.state = releases.linked_environment(), "active running"
+    monkeypatch.setattr(releases, "running_agents", lambda: {7: old})
+    monkeypatch.setattr(consul_unit, "hold", lambda _: pytest.fail("the operator's unit was touched"))
+    installed.run_from(make_download(tmp_path / "next", "2"))
+    write(systemd.UNIT_FILE, f"[Service]\nExecStart={old}/bin/pyconsul agent\n")  # a later upgrade would delete that
+    assert "was not written by install" in command("upgrade")[2] and releases.linked_environment() == old
+    write(systemd.UNIT_FILE, f"[Service]\nExecStart={releases.COMMAND_PATH} agent\n")
+    assert "Restart it yourself" in command("upgrade")[2] and releases.linked_environment().name == "2"
+    if is_provided:
+        monkeypatch.setattr(releases, "running_agents", lambda: {8: releases.RELEASES_DIR / "2"})
+        assert "Restart it yourself" in command("upgrade", "-rollback")[2] and releases.linked_environment() == old
+
+
+@pytest.mark.parametrize("is_consul", [False, True])
+def test_removal_disables_a_roles_unit_only_if_it_runs_pyconsul(installed, machine, is_consul):
+    assert command("install", "-as-consul")[0] == 0
+    write(systemd.UNIT_FILE.with_name(machine.unit), f"ExecStart={'/srv/consul' if is_consul else machine.program}")
+    installed.state = "activating auto-restart"
+    assert command("install", "-remove")[0] == 0
+    assert (installed.state == "activating auto-restart") == is_consul
