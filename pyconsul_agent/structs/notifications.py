@@ -190,6 +190,8 @@ class Vacancy(GoStruct):
     since: str = wire("Since", default="")
     """The time of that commit. Empty if it is known only from replaying the log."""
     index: int = wire("Index", default=0)
+    drained_removal_index: int = wire("DrainedRemovalIndex", default=0)
+    """The later commit that removed the instance together with a maintenance check, or 0."""
 
 
 class ProblemList(GoStruct):

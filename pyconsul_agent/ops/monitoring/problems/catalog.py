@@ -60,7 +60,14 @@ class CatalogRules:
         }
         self.excused_machines = drained_machines | self._ephemeral_machines
         """The machines that may be away: drained and ephemeral ones."""
-        self.roles = RoleRules(store, expectations.checks, vacancies, drained_machines, only_passing=only_passing)
+        self.roles = RoleRules(
+            store,
+            expectations.checks,
+            vacancies,
+            drained_machines=drained_machines,
+            ephemeral_machines=self._ephemeral_machines,
+            only_passing=only_passing,
+        )
 
     def failures(self) -> Steps[list[Condition]]:
         """Return what is failing or missing. A service that a machine has taken down belongs to that machine."""

@@ -74,8 +74,9 @@ class RoleRules:
         store: Store,
         history: CheckHistory,
         known_vacancies: Vacancies,
-        drained_machines: Set[str],
         *,
+        drained_machines: Set[str],
+        ephemeral_machines: Set[str],
         only_passing: bool,
     ) -> None:
         """With `only_passing`, DNS omits an instance that warns, so such an instance holds no role."""
@@ -83,6 +84,7 @@ class RoleRules:
         self._tables = store.tables
         self._known_vacancies = known_vacancies
         self._drained_machines = drained_machines
+        self._ephemeral_machines = ephemeral_machines
         self._history = history
         self._failing: dict[bytes, FailingInstance] = {}
         self._excused_keys: set[bytes] = set()
@@ -164,8 +166,13 @@ class RoleRules:
             return all(candidate.is_drained for candidate in fit)
         if vacancy is None:
             return False
-        holder = self._failing.get(service_key(vacancy.node, vacancy.service_id))
-        return holder.state == MAINTENANCE if holder else vacancy.node.lower() in self._drained_machines
+        if holder := self._failing.get(service_key(vacancy.node, vacancy.service_id)):
+            return holder.state == MAINTENANCE
+        # An ephemeral machine may be away, so it is enough that the instance itself was drained.
+        node = vacancy.node.lower()
+        return node in self._drained_machines or (
+            node in self._ephemeral_machines and vacancy.drained_removal_index > 0
+        )
 
     def _report_vacancy(self, candidate: Candidate, vacancy: Vacancy | None, *, is_drained: bool) -> None:
         name = candidate.row.service.service

@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from pyconsul_agent.ops.monitoring.problems.deadline import Deadline
 from pyconsul_agent.primitives.bounded import BoundedCache
 from pyconsul_agent.primitives.rate import TokenBucket
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.metadata import CachedReader
 from pyconsul_agent.server.metadata_tables import LOSSES_MAX, VACANCIES
 from pyconsul_agent.server.protocols import Proposer
@@ -53,7 +54,7 @@ class Vacancies:
         self._disqualifying_statuses = (CRITICAL, WARNING) if only_passing else (CRITICAL,)
         self._reader = CachedReader(VACANCIES, store)
         self._seen: BoundedCache[RoleKey, tuple[int, Vacancy | None]] = BoundedCache(LOSSES_MAX)
-        """The index of the commit that last began or ended a role's vacancy, and the vacancy that it began."""
+        """The index of the commit that last began, changed or ended a role's vacancy, and the vacancy after it."""
         self._store_generation = store.generation
         self._writes = TokenBucket(WRITES_PER_S, WRITES_BURST, deadline.now())
 
@@ -63,7 +64,7 @@ class Vacancies:
         stored = VACANCIES.get(self._store.tables, _row_id(key))
         index, seen = self._seen.get(key, (0, None))
         # The leader may store a vacancy just after a commit has ended it or begun the next one.
-        return stored if stored is not None and stored.index >= index else seen
+        return stored if stored is not None and max(stored.index, stored.drained_removal_index) >= index else seen
 
     async def store(self, proposer: Proposer, current: Sequence[Vacancy]) -> None:
         """As the leader, store these vacancies, the oldest first, and delete all others. Raises RPCError."""
@@ -101,7 +102,11 @@ class Vacancies:
             row = tables.services.get(key)
             if row is not None and self._holds_role(row) and self.get(role_key(row)) is not None:
                 self._seen.put(role_key(row), (index, None))
-            if old_row is None or not role_of(old_row) or any(map(failed_before.get, _check_owners(old_row))):
+            if old_row is None or not role_of(old_row):
+                continue
+            if old_failures := [check for owner in _check_owners(old_row) for check in failed_before.get(owner, ())]:
+                if row is None and combined_state(old_failures) == MAINTENANCE:
+                    self._note_drained_removal(index, old_row)
                 continue
             failures = self._failures(old_row)
             held_before = all(check_key(check.node, check.check_id) in old_checks for check in failures)
@@ -122,6 +127,11 @@ class Vacancies:
             index=index,
         )
         self._seen.put(role_key(holder), (index, vacancy))
+
+    def _note_drained_removal(self, index: int, row: ServiceRow) -> None:
+        vacancy = self.get(role_key(row))
+        if vacancy is not None and (vacancy.node, vacancy.service_id) == (row.node, row.service.id):
+            self._seen.put(role_key(row), (index, replace(vacancy, drained_removal_index=index)))
 
     def _reset_after_restore(self) -> None:
         if self._store_generation != self._store.generation:

@@ -243,6 +243,48 @@ def test_machine_that_left_in_maintenance_excuses_only_the_role_that_it_held(dra
     in_office(scenario)
 
 
+@pytest.mark.parametrize(
+    ("is_ephemeral", "steps", "is_lost"),
+    [
+        (True, "drain fail", False),
+        (True, "fail drain", False),
+        (True, "fail", True),
+        (True, "drain fail undrain", True),
+        (False, "drain fail", True),
+    ],
+)
+def test_drained_instance_excuses_its_role_after_its_machine_has_left_only_if_that_is_ephemeral(
+    is_ephemeral, steps, is_lost
+):
+    paths = {
+        "drain": "service/maintenance/pg?enable=true",
+        "undrain": "service/maintenance/pg?enable=false",
+        "fail": "check/fail/service:pg",
+    }
+
+    async def scenario(office):
+        site, server = office.site, office.n1
+        holder = await site.join(await site.token(RetireAfter=3600 if is_ephemeral else 0))
+        for node, status in ((holder, "passing"), (server, "critical")):
+            service = {"Name": "pg", "Meta": {"pyconsul-role": "primary"}, "Check": {"TTL": "10h", "Status": status}}
+            await office.ok(node, "PUT /v1/agent/service/register", service)
+        await asyncio.sleep(5)
+        for step in steps.split():
+            await office.ok(holder, f"PUT /v1/agent/{paths[step]}")
+            await asyncio.sleep(5)
+        await holder.leave()
+        await asyncio.sleep(5)
+        lost = ("critical", NO_PRIMARY.replace("db", "pg"))
+        assert (lost in await office.problems(server)) == is_lost
+        vacancy = await vacancy_at(office, server)
+        await server.stop()
+        server.start()
+        await site.serving(server)
+        assert (lost in await office.problems(server), await vacancy_at(office, server)) == (is_lost, vacancy)
+
+    on_one_server(scenario, {})
+
+
 @pytest.mark.parametrize("only_passing", [False, True])
 def test_instance_that_warns_holds_its_role_only_if_dns_returns_it(only_passing):
     async def scenario(site):
