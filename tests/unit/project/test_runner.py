@@ -162,6 +162,13 @@ def test_launchers_parse_on_python_3_6(path):
     assert "__future__" not in source
 
 
+def test_license_expression_names_one_license_for_each_shipped_license_file():
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    shipped = [path.relative_to(ROOT).as_posix() for path in (ROOT / "pyconsul_agent").rglob("*LICENSE*")]
+    assert sorted(project["license-files"]) == sorted(["LICENSE", *shipped])
+    assert len(project["license"].split(" AND ")) == len(project["license-files"])
+
+
 def test_project_files_name_the_required_python():
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     required = interpreter.REQUIRED
