@@ -91,3 +91,28 @@ inSecondary("a save names the primary datacenter if that cannot be reached", asy
   await button(page, "Store it").click();
   await page.getByText(sentence).waitFor();
 });
+
+inSecondary("the primary's exports are neither changed nor taken for this datacenter's", async (page) => {
+  const path = `config/exported-services/default?dc=${primary}`;
+  const refusal = page.getByText(`Only the primary datacenter ${primary} can export services`);
+  await visit(page, "config/create", secured);
+  await page.getByLabel("Kind").selectOption("exported-services");
+  await button(page, "Add a service").click();
+  await page.getByLabel("Service of service 1").fill("web");
+  await button(page, "Store it").click();
+  await refusal.waitFor();
+
+  const Services = [{ Name: "billing", Consumers: [{ Peer: "office" }] }];
+  await manage(`config?dc=${primary}`, "PUT", { Kind: "exported-services", Name: "default", Services });
+  await manage("peering/token", "POST", { PeerName: "office", ServerExternalAddresses: ["127.0.0.1:8503"] });
+  await visit(page, "peers/office", secured);
+  await button(page, "Export a service").click();
+  await page.getByRole("dialog").getByLabel("Service").fill("web");
+  await button(page, "Export").click();
+  await refusal.waitFor();
+  assert.deepEqual((await manage(path)).Services, Services);
+  await button(page, "Cancel").click();
+  await button(page, "Delete").click();
+  assert.doesNotMatch(await page.getByRole("dialog", { name: /^Delete the peering/ }).innerText(), /billing/);
+  await manage(path, "DELETE");
+});

@@ -7,7 +7,7 @@ import { isEqual } from "./content.js";
 /**
  * Resolves to the version of an object that a write would replace, or to null if there is none.
  * @param {string} path
- * @param {{ isLocal?: boolean, absences?: import("../core/api.js").Trouble[] }} [options] local: a token of this
+ * @param {{ isLocal?: boolean, absences?: import("../core/api.js").Trouble[] }} [options] local: an object of this
  *   datacenter only; `absences` are the errors that mean that there is none
  * @returns {Promise<any>}
  */
@@ -24,7 +24,7 @@ export async function readCurrent(path, { isLocal = false, absences = ["missing"
 }
 
 /** The servers tell it only if they have ACLs. It is empty for the datacenter that is shown. */
-async function primaryDatacenter() {
+export async function primaryDatacenter() {
   const replication = await readCurrent("/v1/acl/replication", { absences: ["off"] });
   return replication ? replication.SourceDatacenter : settings.primaryDatacenter;
 }

@@ -1,8 +1,9 @@
 /** Peerings with other clusters. */
 
 import { put, Refusal } from "../core/api.js";
+import { route } from "../core/route.js";
 import { contentOf } from "./content.js";
-import { readCurrent } from "./current.js";
+import { primaryDatacenter, readCurrent } from "./current.js";
 
 /**
  * @typedef {object} StreamStatus
@@ -59,8 +60,16 @@ export function exportedTo(peer, entry) {
   return (entry?.Services ?? []).filter(({ Consumers }) => Consumers?.some(isPeer)).map(({ Name }) => Name);
 }
 
+/** A secondary datacenter's write would export the primary's services, and the entry is not replicated back. */
+export async function refuseExportsInSecondary() {
+  const primary = await primaryDatacenter();
+  if (primary && primary !== route().dc)
+    throw new Refusal("refused", `Only the primary datacenter ${primary} can export services, so nothing was stored.`);
+}
+
 /** Adds one export to the entry, and keeps the others. @param {string} peer @param {string} service */
 export async function addExport(peer, service) {
+  await refuseExportsInSecondary();
   /** @type {Exports | null} */
   const current = await readCurrent(EXPORTS);
   if (exportedTo(peer, current).includes(service)) return;

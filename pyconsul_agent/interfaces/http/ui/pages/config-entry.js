@@ -10,6 +10,7 @@ import { readCurrent, requireUnchanged } from "../model/current.js";
 import { keptDraft, pageDraft } from "../model/draft.js";
 import { CONFIG_FIELDS } from "../model/forms.js";
 import { changesPath, rowsOf, watchChanges } from "../model/journal.js";
+import { refuseExportsInSecondary } from "../model/peers.js";
 import { mayWriteEntry } from "../model/rights.js";
 import { commitsView, reachWords } from "../parts/commits.js";
 import { confirmed } from "../parts/dialog.js";
@@ -85,6 +86,7 @@ function newDraft(kind, redraw) {
       start: { Kind: kind, Name: FIXED_NAMES[kind] ?? "" },
       exists: () => "An entry of this kind and name already exists.",
       async send(/** @type {ConfigEntry} */ entry) {
+        if (entry.Kind === "exported-services") await refuseExportsInSecondary();
         const isStored = await put("/v1/config?cas=0", entry);
         // The API takes the names of fields in any case.
         const field = (/** @type {string} */ wanted) =>

@@ -99,7 +99,7 @@ function submitted({ title, fields, action, send }) {
 /** What a peering of this name gets without a further step, as a sentence; empty if nothing. @param {string} name */
 async function exportsSentence(name) {
   try {
-    const services = exportedTo(name, await readCurrent(EXPORTS));
+    const services = exportedTo(name, await readCurrent(EXPORTS, { isLocal: true }));
     const words = services.includes("*") ? "every service" : listed(services);
     return words && `The config entry exported-services exports ${words} to any peering named ${name}.`;
   } catch (error) {
