@@ -116,3 +116,10 @@ inSecondary("the primary's exports are neither changed nor taken for this datace
   assert.doesNotMatch(await page.getByRole("dialog", { name: /^Delete the peering/ }).innerText(), /billing/);
   await manage(path, "DELETE");
 });
+
+inSecondary("the history's filter by author says what each replication copies", async (page) => {
+  await store("filtered", "http");
+  await visit(page, "history", secured);
+  await page.getByRole("combobox", { name: /^By/ }).selectOption({ label: "replication of config entries" });
+  await page.waitForURL(/actor=leader%3Areplication-of-config-entries/);
+});

@@ -6,6 +6,7 @@ import { settings } from "../core/settings.js";
 import { changesPath } from "./journal.js";
 
 const KEPT_MAX = 200;
+const REPLICATION = /^leader:(replication|copying)-of-/;
 /** @type {Record<string, string>} */
 const FIXED = {
   "acl:login": "a login",
@@ -37,7 +38,7 @@ export function isToken(actor = "") {
 
 /** Whether a change is a secondary datacenter's copy of one that was made in the primary. @param {string | undefined} actor */
 export function isReplication(actor = "") {
-  return /^leader:(replication|copying)-of-/.test(actor);
+  return REPLICATION.test(actor);
 }
 
 /** The primary datacenter of the secondary that is shown; empty while it is not known. */
@@ -55,7 +56,7 @@ export function primaryName() {
 
 /** Empty if the journal does not know. @param {string | undefined} actor */
 export function actorName(actor = "unknown") {
-  if (isReplication(actor)) return "replication from the primary datacenter";
+  if (isReplication(actor)) return `replication of ${actor.replace(REPLICATION, "").replaceAll("-", " ")}`;
   if (actor.startsWith("leader:")) return `the leader (${actor.slice("leader:".length)})`;
   if (!isToken(actor)) return actor === "unknown" ? "" : Object.hasOwn(FIXED, actor) ? FIXED[actor] : actor;
   const short = `token ${actor.slice(0, 8)}`;
