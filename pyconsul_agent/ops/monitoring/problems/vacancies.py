@@ -111,18 +111,16 @@ class Vacancies:
             failures = self._failures(old_row)
             held_before = all(check_key(check.node, check.check_id) in old_checks for check in failures)
             if held_before and not self._is_held(role_key(old_row)):
-                self._note_vacancy(index, old_row, failures if row else (), is_recent=is_recent)
+                self._note_vacancy(index, old_row, _reason(old_row, row, failures), is_recent=is_recent)
 
-    def _note_vacancy(
-        self, index: int, holder: ServiceRow, failures: Sequence[HealthCheck], *, is_recent: bool
-    ) -> None:
+    def _note_vacancy(self, index: int, holder: ServiceRow, reason: str, *, is_recent: bool) -> None:
         self._reset_after_restore()
         vacancy = Vacancy(
             service=holder.service.service,
             role=role_of(holder),
             node=holder.node,
             service_id=holder.service.id,
-            reason=_reason(failures),
+            reason=reason,
             since=format_time(GoTime(self._deadline.wall_s())) if is_recent else "",
             index=index,
         )
@@ -170,9 +168,12 @@ def _check_owners(row: ServiceRow) -> tuple[bytes, bytes]:
     return service_key(row.node, row.service.id), service_key(row.node, "")
 
 
-def _reason(failures: Sequence[HealthCheck]) -> str:
-    if not failures:
+def _reason(holder: ServiceRow, row: ServiceRow | None, failures: Sequence[HealthCheck]) -> str:
+    """Return why a holder has lost its role. `row` and `failures` are its present state."""
+    if row is None:
         return "it was deregistered"
+    if role_key(row) != role_key(holder):
+        return "it was registered again without that role"
     return "it was put into maintenance" if combined_state(failures) == MAINTENANCE else output_summary(failures[0])
 
 

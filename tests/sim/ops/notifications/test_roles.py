@@ -369,6 +369,14 @@ def test_next_holder_replaces_the_last_and_a_role_that_was_never_held_has_none()
     with_database(scenario)
 
 
+def test_holder_that_changes_its_role_is_not_called_deregistered():
+    async def scenario(db, office):
+        await db.register("a", "replica", "passing", ID="primary")
+        assert (await vacancy_at(office, office.n1))[:2] == ("a", "it was registered again without that role")
+
+    with_database(scenario)
+
+
 def test_restore_keeps_the_present_vacancy():
     async def scenario(db, office):
         await db.become("a", "replica")
