@@ -261,3 +261,20 @@ def test_units_that_stop_with_the_agent_start_again_although_the_command_is_repe
     consul_unit.hold("consul.service")
     consul_unit.start("consul.service")
     assert commands[-1] == ("systemctl", "start", "--no-block", "app.service", "sidecar.service")
+
+
+def test_start_that_is_under_way_is_ended_too(system, monkeypatch):
+    idle = {"MainPID": "0", "ControlPID": "0", "ActiveState": "activating"}
+    states = iter(
+        [
+            idle | {"SubState": "start-pre", "ControlPID": "7"},
+            idle | {"SubState": "start", "MainPID": "8"},
+            idle | {"SubState": "stop-post", "ControlPID": "9", "ActiveState": "deactivating"},
+            idle | {"SubState": "dead", "ActiveState": "inactive"},
+        ]
+    )
+    killed_pids = []
+    monkeypatch.setattr(systemd, "show_units", lambda *_: [next(states)])
+    monkeypatch.setattr(os, "kill", lambda pid, _: killed_pids.append(pid))
+    consul_unit.end("consul.service")
+    assert (killed_pids, list(states)) == ([7, 8], [])
