@@ -41,7 +41,7 @@ def require_own_unit(consul: AgentProcess) -> None:
     # A unit for Consul may have helpers, if systemd ends them with it. Otherwise the next start would add a second one.
     if is_named and properties["KillMode"] not in ("process", "none"):
         return
-    if names := _other_programs(_read_processes(unit), consul.pid, counts_daemons=not is_named):
+    if names := _other_programs(_read_processes(unit), consul.pid, is_named=is_named):
         raise Failure(
             f"{unit} also runs {', '.join(names)}, which the switch would disturb. Give Consul a unit of its own. If "
             "these are its helpers, name Consul in the unit's Description, and set KillMode=control-group"
@@ -57,11 +57,11 @@ def _has_script_for_consul(exec_start: str) -> bool:
     return False
 
 
-def _other_programs(processes: dict[int, _Process], agent_pid: int, *, counts_daemons: bool) -> list[str]:
+def _other_programs(processes: dict[int, _Process], agent_pid: int, *, is_named: bool) -> list[str]:
     """Return the unit's programs that have not started the agent, were not started by it, and do not read its log.
 
-    A daemon has no parent in the unit, such as a proxy that a watch handler has started. A wrapper's `sleep` is no
-    program of its own.
+    A unit that `is_named` for Consul may also have a wrapper's `sleep`, and daemons. Those have no parent in the unit,
+    such as a proxy that a watch handler has started.
     """
     own_pids = {agent_pid}
     while related_pids := {
@@ -75,9 +75,9 @@ def _other_programs(processes: dict[int, _Process], agent_pid: int, *, counts_da
     names = {
         process.name
         for pid, process in processes.items()
-        if pid not in own_pids | starters and (counts_daemons or starters.intersection(_lineage(processes, pid)))
+        if pid not in own_pids | starters and (not is_named or starters.intersection(_lineage(processes, pid)))
     }
-    return sorted(names - {"sleep"})
+    return sorted(names - {"sleep"} if is_named else names)
 
 
 def _lineage(processes: dict[int, _Process], pid: int) -> Iterator[int]:

@@ -18,7 +18,7 @@ WRAPPER, CONSUL, INIT = 10, 11, 1
         ("consul", "process", "check", CONSUL, False),
         ("consul", "process", "worker", WRAPPER, True),
         ("consul", "control-group", "worker", WRAPPER, False),
-        ("boot", "control-group", "sleep", WRAPPER, False),
+        ("boot", "control-group", "sleep", WRAPPER, True),
         ("boot", "control-group", "worker", WRAPPER, True),
         ("boot", "control-group", "haproxy", INIT, True),
     ],
