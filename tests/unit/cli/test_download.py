@@ -208,7 +208,8 @@ def test_provided_unit_starts_nothing_and_its_removal_keeps_the_data(installed, 
     assert [command("install", "-as-consul")[0] for _ in range(2)] == [0, 0]
     assert switched.read() == machine and installed.starts == []
     assert "KillMode" not in consul_unit.drop_in_path(machine.unit).read_text()  # it would leave a wrapper's agent
-    assert "data_dir =" not in (tmp_path / "consul.d/consul.hcl").read_text()  # it would override a role's
+    assert list((tmp_path / "consul.d").iterdir()) == []  # a file there would override a role's
+    (tmp_path / "consul.d/consul.hcl").touch()
     assert command("install", "-remove")[0] == 0
     assert not any(map(os.path.lexists, (machine.program, install_as_consul.UNIT_FILE, switched.RECORD_FILE)))
     assert (tmp_path / "consul.d/consul.hcl").exists() and (tmp_path / "data").is_dir()
