@@ -9,6 +9,7 @@ from pyconsul_agent.cli.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Renewal
+from pyconsul_agent.ops.cluster.enrollment.server.machine_list import MachineList
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.sim.cluster import DATA_DIR
@@ -344,3 +345,23 @@ def test_machine_certificate_cannot_act_as_successor_ca():
     assert not certificates.is_signed_by_known_ca(
         forged_certificate, [authority.certificate, client_certificate], fingerprints
     )
+
+
+@pytest.mark.heavy
+def test_server_does_not_return_to_raft_while_its_removal_is_published(monkeypatch):
+    publish = MachineList.publish
+
+    async def publish_slowly(self, trust):
+        await asyncio.sleep(3)
+        await publish(self, trust)
+
+    async def scenario(site):
+        first = await site.found()
+        site.add(await site.token("server")).start()  # it still changes its tags, and a new leader promotes at once
+        await site.cluster.until("n2 joins", lambda: any("EventMemberJoin: n2" in line for line in site.log), 60)
+        monkeypatch.setattr(MachineList, "publish", publish_slowly)
+        await remove(site, "n2")
+        await site.serving(first)
+        assert await site.voters() == ["n1"]
+
+    simulate(scenario, seed=0)
