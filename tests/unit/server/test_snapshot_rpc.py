@@ -3,16 +3,18 @@
 import asyncio
 import contextlib
 import json
+import random
 from pathlib import Path
 
 import pytest
 
 from conformance.vectors.check_rpc_connections import World, read_all
 from pyconsul_agent.errors import ConnectionLost, ConsulError, NoLeader, NotLeader, RaftError, RPCError
+from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.runtime.rpc.dial import ServerDialer
 from pyconsul_agent.runtime.rpc.pool import ServerAddress
 from pyconsul_agent.runtime.rpc.snapshots import SnapshotPort, call
-from pyconsul_agent.server.snapshots import Snapshots, go_quote_character
+from pyconsul_agent.server.snapshots import JOB_BYTES, Snapshots, go_quote_character
 from pyconsul_agent.state.dropped_data import record_loss
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.structs.base import duration
@@ -133,9 +135,9 @@ async def everybody(secret):
     pass
 
 
-def make_snapshots(raft, servers=None, remote=None, admit=everybody, log=None, **options):
+def make_snapshots(raft, servers=None, remote=None, admit=everybody, log=None, worker=run_inline, **options):
     return Snapshots(
-        raft, raft, servers or Servers(), remote, datacenter="dc1", worker=run_inline, wall_ns=lambda: 10**18,
+        raft, raft, servers or Servers(), remote, datacenter="dc1", worker=worker, wall_ns=lambda: 10**18,
         reach=reach_first,
         ensure_consistent=raft.consistent, reassert_leadership=raft.reassert,
         authorize=admit, log=log or Recorder(), **options,
@@ -427,6 +429,39 @@ def test_damaged_archive_and_concurrent_restore_are_rejected():
 
     run(main())
     assert len(raft.restored) == 1
+
+
+def restore_with_jobs(state):
+    """Restore this state, and return what each job of the worker returned."""
+    raft, results = Raft(), []
+
+    async def worker(work):
+        results.append(work())
+        return results[-1]
+
+    archive = b"".join(write_archive(replace(META, size=len(state)), [state], 1))
+    handle_request(raft, make_request(RESTORE), archive, worker=worker)
+    assert raft.restored[0][0] == state
+    return results
+
+
+def test_upload_is_validated_in_few_jobs():
+    assert len(restore_with_jobs(random.Random(1).randbytes(2 * JOB_BYTES))) <= 10
+
+
+def test_upload_that_inflates_is_not_validated_in_one_job():
+    text = random.Random(1).randbytes(1000)
+    sizes = [len(result) for result in restore_with_jobs(text * 10_000) if result]
+    assert max(sizes) < 4 * JOB_BYTES
+
+
+def test_file_that_is_no_archive_is_refused_before_more_arrives():
+    async def upload():
+        yield b"this is no archive"
+        raise AssertionError("the server waited for more")
+
+    with pytest.raises(ConsulError, match="gzip: invalid header"):
+        run(make_snapshots(Raft()).answer(make_request(RESTORE), upload()))
 
 
 def test_character_quoting_matches_go():
