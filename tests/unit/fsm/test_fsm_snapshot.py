@@ -6,9 +6,13 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pyconsul_agent.errors import DecodeError
+from pyconsul_agent.errors import DecodeError, StateTooLarge
 from pyconsul_agent.fsm.chunking import ChunkAssembler
+from pyconsul_agent.state.keys import row_id
+from pyconsul_agent.state.row_sizes import key_size
 from pyconsul_agent.structs.commands import CommandType
+from pyconsul_agent.structs.kv import DirEntry
+from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.raft import ChunkInfo, decode_chunk_info
 from pyconsul_agent.wire.snapshot_records import iter_records
 from tests.unit.fsm.fsm_snapshot_support import SNAPSHOTS, machine, read_state_stream, snapshot_bytes
@@ -46,6 +50,28 @@ def test_fragmented_snapshot_loads():
     fsm = machine()
     fsm.restore(stream[offset : offset + 7] for offset in range(0, len(stream), 7))()
     assert fsm.state_digest() == machine(stream).state_digest()
+
+
+def stream_of_keys(*rows):
+    return b"\x80" + b"".join(bytes([CommandType.KVS]) + encode(row) for row in rows)
+
+
+def test_keys_load_in_any_order_and_the_last_duplicate_wins():
+    session, other_session = (f"0000000{digit}-0000-0000-0000-000000000000" for digit in "12")
+    replaced = DirEntry(key=b"b", value=b"a long value", session=other_session)
+    a, b, c = DirEntry(key=b"a", session=session), DirEntry(key=b"b", value=b"v"), DirEntry(key=b"c", session=session)
+    table = machine(stream_of_keys(c, replaced, a, b)).store.tables.kvs
+    assert table.scan() == [a, b, c]
+    assert table.lookup("session", row_id(session)) == [a, c]
+    assert table.lookup("session", row_id(other_session)) == []
+    assert table.size_bytes == sum(map(key_size, (a, b, c)))
+
+
+def test_keys_count_toward_the_size_limit_while_they_load():
+    row = DirEntry(key=b"a", value=bytes(100_000))
+    machine().restore([stream_of_keys(row)], key_size(row))
+    with pytest.raises(StateTooLarge):  # before the damage is reached
+        machine().restore([stream_of_keys(row), b"\x02\xc1"], key_size(row) - 1)
 
 
 def test_node_names_differing_in_case_are_merged():
