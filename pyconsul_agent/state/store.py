@@ -236,7 +236,10 @@ class Txn:
     def set_index(self, name: str, value: int | None = None) -> None:
         """Set an entry of the index table, by default to this transaction's index."""
         key = name.encode("utf-8", "surrogateescape")
-        self.put(self.tables.index, key, self.index if value is None else value)
+        value = self.index if value is None else value
+        # Each operation of a transaction sets its table's index. Only the first needs a place in the undo log.
+        if self.tables.index.rows.get(key) != value or (INDEX_TABLE, key) not in self._touched_keys:
+            self.put(self.tables.index, key, value)
 
     def raise_index(self, *names: str) -> None:
         """Raise entries of the index table to this transaction's index, unless they are already higher."""

@@ -95,6 +95,28 @@ def test_rejected_command_changes_nothing_and_wakes_no_watcher():
     assert woken == []
 
 
+def test_transaction_writes_an_index_once_and_again_after_an_undo():
+    store = Store()
+    with store.begin(5) as txn:
+        kv.put(txn, DirEntry(key=b"undone"))
+        txn.undo()
+        for key in (b"a", b"b", b"c"):
+            kv.put(txn, DirEntry(key=key))
+        assert [key for _, key, _ in txn.replaced()] == [b"a", b"kvs", b"b", b"c"]
+    assert store.index("kvs") == 5
+
+
+def test_setting_an_index_wakes_its_watchers_and_keeps_the_last_value():
+    store, woken = Store(), []
+    with store.begin(5) as txn:
+        txn.set_index("name", 9)
+        txn.set_index("name")
+    store.watchers.register(WatchSet(rows={("index", b"name")}), lambda: woken.append(1))
+    with store.begin(6) as txn:
+        txn.set_index("name", 5)  # the value that it has
+    assert (store.index("name"), woken) == (5, [1])
+
+
 def test_removing_last_instance_sets_extinction_index():
     bench = Bench()
     bench.register("a", service=web())
