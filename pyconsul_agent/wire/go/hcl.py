@@ -93,7 +93,7 @@ def position(text: str, offset: int) -> str:
     return f"{text.count(chr(10), 0, offset) + 1}:{offset - text.rfind(chr(10), 0, offset)}"
 
 
-_SPACE_OR_COMMENT = patterns.pattern(r"(?:[ \t\r\n]+|\#[^\n]*|//[^\n]*|/\*.*?\*/)*", re.DOTALL)
+_SPACE_OR_COMMENT = patterns.pattern(r"[ \t\r\n]*+(?:(?:\#[^\n]*|//[^\n]*|/\*.*?\*/)[ \t\r\n]*+)*+", re.DOTALL)
 _IDENTIFIER_PATTERN = patterns.pattern(r"[^\W\d][\w.\-]*")
 _NUMBER_PATTERN = patterns.pattern(r"-?(?:0[xX][0-9a-fA-F]+|\d+(?:\.\d*)?(?:[eE][+-]?\d+)?|\.\d+(?:[eE][+-]?\d+)?)")
 _HEREDOC_PATTERN = patterns.pattern(r"<<(-?)([^\W_][\w]*|_\w+)[ \t]*\r?\n")
@@ -116,12 +116,16 @@ class _Parser:
 
     def peek(self) -> str:
         """Skip whitespace and comments, and return the next character, or "" at the end."""
+        character = self.text[self.at : self.at + 1]
+        if character not in " \t\r\n#/":
+            return character
         match = _SPACE_OR_COMMENT.match(self.text, self.at)
         assert match is not None
-        self.at = match.end()
-        if self.text.startswith("/*", self.at):
+        self.at = at = match.end()
+        character = self.text[at : at + 1]
+        if character == "/" and self.text.startswith("/*", at):
             raise self.fail("comment not terminated")
-        return self.text[self.at : self.at + 1]
+        return character
 
     def items(self, *, until: str, depth: int) -> tuple[Item, ...]:
         """Parse items up to and including `until`, which is a brace, or empty for the end of the text."""
