@@ -7,8 +7,12 @@ performs no I/O.
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Sequence
+from itertools import accumulate, repeat
+from operator import itemgetter
 
 QUANTILES = (0.5, 0.9, 0.99)
 SLICE_S = 2
@@ -74,18 +78,11 @@ class SampleWindow:
         weighted_values: list[tuple[float, int]] = []
         for time_slice in self._slices:
             if time_slice.number > cutoff_tick:
-                weighted_values += [(value, time_slice.stride) for value in time_slice.values]
+                weighted_values += zip(time_slice.values, repeat(time_slice.stride))
                 if time_slice.zeros:
                     weighted_values.append((0.0, time_slice.zeros))
-        weighted_values.sort()
-        return [_value_at_quantile(weighted_values, quantile) for quantile in wanted]
-
-
-def _value_at_quantile(weighted_samples: Sequence[tuple[float, int]], quantile: float) -> float:
-    rank = quantile * sum(weight for _, weight in weighted_samples)
-    cumulative_weight = 0
-    for value, weight in weighted_samples:
-        cumulative_weight += weight
-        if cumulative_weight >= rank:
-            return value
-    return float("nan")
+        if not weighted_values:
+            return [math.nan] * len(wanted)
+        weighted_values.sort(key=itemgetter(0))
+        ranks = list(accumulate(map(itemgetter(1), weighted_values)))
+        return [weighted_values[bisect_left(ranks, quantile * ranks[-1])][0] for quantile in wanted]
