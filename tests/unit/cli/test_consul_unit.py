@@ -268,6 +268,7 @@ def test_start_that_is_under_way_is_ended_too(system, monkeypatch):
     states = iter(
         [
             idle | {"SubState": "start-pre", "ControlPID": "7"},
+            idle | {"SubState": "start", "ControlPID": "6"},  # a script that forks
             idle | {"SubState": "start", "MainPID": "8"},
             idle | {"SubState": "stop-post", "ControlPID": "9", "ActiveState": "deactivating"},
             idle | {"SubState": "dead", "ActiveState": "inactive"},
@@ -277,4 +278,4 @@ def test_start_that_is_under_way_is_ended_too(system, monkeypatch):
     monkeypatch.setattr(systemd, "show_units", lambda *_: [next(states)])
     monkeypatch.setattr(os, "kill", lambda pid, _: killed_pids.append(pid))
     consul_unit.end("consul.service")
-    assert (killed_pids, list(states)) == ([7, 8], [])
+    assert (killed_pids, list(states)) == ([7, 6, 8], [])
