@@ -126,9 +126,9 @@ def test_undone_upgrade_is_reported_until_it_is_repeated(machine):
     machine.write(refusal, "[Service]\nExecStartPre=sh -c 'grep -q releases/1/ /usr/bin/consul || ! echo no room'\n")
     output = machine.ok(f"{APT} install {NEXT} 2>&1")
     assert "no room" in output and REPEAT in output and running_build(machine, "consul") == "1"
-    wait_for(lambda: REPEAT in " ".join(machine.run("pyconsul troubleshoot").stdout.split()), "the warning", every_s=1)
+    wait_for(lambda: REPEAT in machine.run("pyconsul troubleshoot").stderr, "the warning", every_s=1)
     machine.ok(f"rm {refusal} && {REPEAT}")
-    assert running_build(machine, "consul") == "2" and "upgrade" not in machine.ok("pyconsul troubleshoot")
+    assert running_build(machine, "consul") == "2" and "all is well" in machine.ok("pyconsul troubleshoot")
     machine.ok(f"{APT} purge pyconsul && ! pidof consul && ! ls /opt/pyconsul/releases && ! command -v consul")
     machine.ok(f"{APT} install {NEXT} && systemctl start consul")
     wait_for(lambda: machine.run("consul kv get color").stdout == "blue\n", "the data", timeout_s=SETTLE_S)
