@@ -255,7 +255,7 @@ class Raft:
     def restored(self, meta: SnapshotMeta | None, now: float) -> bool:
         """Finish a restore. `meta` describes the stored snapshot, or is None if storing it failed.
 
-        If this returns True, replace the state machine before yielding to the event loop. If it returns False,
+        If this returns True, replace the state machine before applying a later entry. If it returns False,
         leadership was lost or `meta` is None, and the stored snapshot must be discarded.
         """
         return snapshotting.finish_restore(self._s, meta)
@@ -367,7 +367,7 @@ class Raft:
             follower.finish_snapshot_install(s, completed_work, now)
         elif s.revert_dispatched:
             assert completed_work.reverted is not None
-            snapshotting.on_restore_reverted(s, completed_work.reverted)
+            snapshotting.on_restore_reverted(s, completed_work.reverted, completed_work.applied_index)
         election.count_own_vote(s, now)
 
     def _step_leader(self, now: float) -> None:

@@ -98,19 +98,25 @@ def _note_leader_commit(s: State, leader_commit: int, now: float) -> None:
     """Track how long ago this server was up to date, by following one of the leader's commit indexes at a time."""
     if not leader_commit:
         return  # the heartbeats of Consul carry none
-    if s.awaited_commit is not None and s.commit_index >= s.awaited_commit[0]:
+    commit = _readable_commit(s)
+    if s.awaited_commit is not None and commit >= s.awaited_commit[0]:
         s.current_at = s.awaited_commit[1]
         s.awaited_commit = None
-    if s.commit_index >= leader_commit:
+    if commit >= leader_commit:
         s.current_at = now
         s.awaited_commit = None
     elif s.awaited_commit is None:
         s.awaited_commit = leader_commit, now
 
 
+def _readable_commit(s: State) -> int:
+    """Return the commit index, or 0 while readers still get the state from before a restore, which may be behind."""
+    return 0 if s.unproven else s.commit_index
+
+
 def behind_s(s: State, now: float) -> float:
     """Return for how long this server has been missing committed entries that it knows of, or 0."""
-    if s.role is Role.LEADER or s.awaited_commit is None or s.commit_index >= s.awaited_commit[0]:
+    if s.role is Role.LEADER or s.awaited_commit is None or _readable_commit(s) >= s.awaited_commit[0]:
         return 0.0
     return now - (s.awaited_commit[1] if s.current_at is None else s.current_at)
 

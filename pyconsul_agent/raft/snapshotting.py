@@ -90,12 +90,14 @@ def load(s: State, initial: InitialState) -> None:
     membership.on_commit(s)
 
 
-def on_restore_reverted(s: State, initial_state: InitialState) -> None:
+def on_restore_reverted(s: State, initial_state: InitialState, applied_index: int) -> None:
     """Reload the state from `initial_state`, after storage has discarded the restored snapshot."""
     s.reverting = s.revert_dispatched = s.settle = False
     restore_index = s.unproven
     s.log = Log(s.config, initial_state, s.log.reader)
     load(s, initial_state)
+    s.commit_index = s.applying_index = max(s.commit_index, applied_index)
+    membership.on_commit(s)
     for proposal in s.tickets:
         s.answer(proposal.ticket, proposal.index, LeadershipLost())
     s.tickets.clear()

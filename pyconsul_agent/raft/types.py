@@ -185,6 +185,8 @@ class CompletedWork(Record, eq=False):
     """The ID under which the installed snapshot is stored."""
     reverted: InitialState | None = None
     """The stored state after a `revert`."""
+    applied_index: int = 0
+    """The last entry that the state machine has after a `revert`, if that is beyond the stored snapshot."""
 
 
 class Event(Record):

@@ -187,7 +187,7 @@ class ServerDelegate(LanMember):
         """Return the seconds since this server's state was known to be current, or None if it cannot
         serve stale reads.
         """
-        if not (self._raft.settled and self._raft.has_caught_up):
+        if not (self._raft.is_readable and self._raft.has_caught_up):
             return None
         return 0.0 if self._raft.is_leader else self._raft.last_contact_s
 

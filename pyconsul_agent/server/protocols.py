@@ -75,8 +75,8 @@ class Readiness(Protocol):
     def is_stray(self) -> bool:
         """Return whether this server may belong to another cluster. It then refuses calls that need the leader."""
 
-    def is_settled(self) -> bool:
-        """Return False while a restore may still be undone. Not even stale reads see that state (P4)."""
+    def is_readable(self) -> bool:
+        """Return False while the state is that of a restore that may be undone. Not even stale reads see it (P4)."""
 
     def is_caught_up(self) -> bool:
         """Return False while the state lags, as during the replay after a start. Stale reads then go to the leader."""

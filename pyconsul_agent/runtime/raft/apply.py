@@ -14,9 +14,9 @@ from typing import Protocol
 from pyconsul_agent.aio.inline import PendingResult
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock
-from pyconsul_agent.primitives.record import MutableRecord
+from pyconsul_agent.primitives.record import MutableRecord, Record
 from pyconsul_agent.raft.types import TicketResult
-from pyconsul_agent.structs.raft import EntryType, LogEntry
+from pyconsul_agent.structs.raft import EntryType, LogEntry, SnapshotMeta
 
 SLICE_S = 0.005
 SLICE_ENTRIES = 64
@@ -40,20 +40,19 @@ class StateMachine(Protocol):
 
     def restore(
         self, chunks: Iterable[bytes], bytes_max: int | None = None, *, drops_unknown: bool = False
-    ) -> Callable[[], None] | None:
+    ) -> Callable[[], None]:
         """Build the state from a snapshot's bytes on a worker thread. Raises ConsulError if they are invalid.
 
         Raises StateTooLarge as soon as the state exceeds `bytes_max`.
 
         This must not modify what readers see. The returned function runs on the event loop, swaps in the new state
-        atomically and wakes the watchers. A state machine without readers may replace its state directly and return
-        None.
+        atomically and wakes the watchers.
         """
 
     def restore_record(self, index: int) -> bytes:
         """Return the bytes to append to a user's snapshot that is restored at this index. They may be empty."""
 
-    def blank(self) -> Callable[[], None] | None:
+    def blank(self) -> Callable[[], None]:
         """Build an empty state, and return a function that swaps it in as for `restore`."""
 
 
@@ -72,6 +71,13 @@ def index_or_raise(outcome: Outcome) -> int:
 class _Batch(MutableRecord):
     committed: tuple[LogEntry, ...]
     answers: tuple[TicketResult, ...]
+
+
+class LoadedState(Record):
+    """The state in a snapshot, and the function that swaps it in."""
+
+    meta: SnapshotMeta
+    swap: Callable[[], None]
 
 
 class AppliedBytes:
@@ -123,6 +129,8 @@ class Applier:
         """The term of the last applied entry."""
         self.first_barrier = LogEntry()
         """The first barrier that was applied in the latest term that has one. A new leader starts with a barrier."""
+        self.hidden: LoadedState | None = None
+        """A restored state that is not committed yet. Readers keep the previous state until then."""
         self.bytes = AppliedBytes()
         self.backlog = 0
         self.put_count = 0
@@ -200,6 +208,8 @@ class Applier:
         started_at = self._clock.monotonic()
         count = 0
         applied_bytes = self.bytes
+        if self.hidden is not None and entries and entries[-1].index > self.hidden.meta.index:
+            self.show_hidden()  # a later entry is committed, and so is the restore
         for entry in entries:
             if entry.index <= self.index:
                 # The leader's entries may overlap a snapshot that was just installed.
@@ -237,9 +247,17 @@ class Applier:
         if callback is not None:
             callback(ticket_result, result)
 
-    def skip_to_snapshot(self, index: int, term: int) -> None:
-        """Record that a snapshot at (index, term) has replaced the state."""
-        self.index, self.term = index, term
+    def show_hidden(self) -> None:
+        """Swap in the hidden state, if there is one, because its restore is committed."""
+        if self.hidden is not None:
+            self.show(self.hidden)
+
+    def show(self, state: LoadedState) -> None:
+        """Replace the state, and continue after its snapshot's index."""
+        self.hidden = None
+        state.swap()
+        index = state.meta.index
+        self.index, self.term = index, state.meta.term
         self.idle_index = index
         self.bytes.clear_checkpoints()
         self.on_jump(index)

@@ -2,6 +2,7 @@
 
 Operations run one at a time, under `lock`. The snapshot is the newest one at startup, one that a leader sent, or the
 one from before a restore that was never committed. A worker thread builds the state, and the event loop swaps it in.
+The state of a user's restore stays hidden until that restore is committed.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from pyconsul_agent.aio.log import Log
 from pyconsul_agent.env.base import Clock, Worker
 from pyconsul_agent.errors import ConsulError, DecodeError, StorageDamaged, StorageError
 from pyconsul_agent.raft.types import CompletedWork, InitialState, InstallSnapshot, Ready
-from pyconsul_agent.runtime.raft.apply import Applier, StateMachine
+from pyconsul_agent.runtime.raft.apply import Applier, LoadedState, StateMachine
 from pyconsul_agent.runtime.raft.snapshot_files import SnapshotSink
 from pyconsul_agent.runtime.raft.storage import RaftStorage
 from pyconsul_agent.structs.raft import SnapshotMeta
@@ -40,6 +41,8 @@ class Persister:
         """The highest durable index."""
         self.before_restore: Callable[[], None] = lambda: None
         """Called before a second state is built beside the current one."""
+        self.is_state_readable: Callable[[], bool] = lambda: False
+        """Returns whether the current state is a committed one, which readers may keep during a restore."""
         self.restored = asyncio.Event()
         """Set once the snapshot found at startup has been loaded. No other state may be installed before that."""
 
@@ -74,19 +77,17 @@ class Persister:
 
     async def restore_newest(self, snapshot: SnapshotMeta, applier: Applier) -> None:
         """Load the snapshot found at startup, before any entry is applied. Raises StorageError."""
-        await self._restore_stored(snapshot)
-        applier.skip_to_snapshot(snapshot.index, snapshot.term)
+        applier.show(await self._load_stored(snapshot))
         self.restored.set()
         self._log.info("raft snapshot restored", id=snapshot.id, index=snapshot.index, bytes=snapshot.size)
 
-    async def _restore_stored(self, snapshot: SnapshotMeta) -> None:
+    async def _load_stored(self, snapshot: SnapshotMeta) -> LoadedState:
         source = await self.storage.open_snapshot(snapshot.id)
         started_at = self._now()
         try:
-            swap_state = await self._blocking(lambda: self._fsm.restore(source.chunks(), drops_unknown=True))
-            if swap_state is not None:
-                swap_state()
+            swap = await self._blocking(lambda: self._fsm.restore(source.chunks(), drops_unknown=True))
             self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
+            return LoadedState(snapshot, swap)
         except DecodeError as error:
             raise StorageError(f"failed to restore snapshot {snapshot.id}: {error}") from error
         finally:
@@ -124,14 +125,18 @@ class Persister:
         sink = self.sinks.pop(install.token)
         name = sink.meta.id
         meta = install.meta
+        hidden_meta = applier.hidden and applier.hidden.meta
+        applier.hidden = None  # there is memory for only two states
         self.before_restore()
         started_at = self._now()
         try:
-            swap_state = await self._blocking(lambda: self._fsm.restore(sink.chunks(), drops_unknown=True))
+            swap = await self._blocking(lambda: self._fsm.restore(sink.chunks(), drops_unknown=True))
         except StorageError:
             raise
         except ConsulError as error:
             await sink.abort()
+            if hidden_meta is not None:
+                applier.hidden = await self._load_stored(hidden_meta)
             if ready.hard_state is not None:
                 await self.storage.commit(hard_state=ready.hard_state)
             reason = f"failed to restore snapshot {name}: {error}"
@@ -143,9 +148,10 @@ class Persister:
         else:
             await sink.publish()
             await self.storage.commit(hard_state=ready.hard_state, clear_log=True)
-        if swap_state is not None:
-            swap_state()
-        applier.skip_to_snapshot(meta.index, meta.term)
+        if install.unproven and self.is_state_readable():
+            applier.hidden = LoadedState(sink.meta, swap)
+        else:
+            applier.show(LoadedState(sink.meta, swap))
         self.stable_index = meta.index
         self._meter.record_duration("raft.fsm.restore", self._now() - started_at)
         self._log.info("raft snapshot installed", id=name, index=meta.index, bytes=sink.meta.size)
@@ -158,19 +164,13 @@ class Persister:
         if ready.hard_state is not None:
             await self.storage.commit(hard_state=ready.hard_state)
         reverted_state = await self.storage.revert()
-        if reverted_state.snapshot:
-            index = reverted_state.snapshot.index
-            term = reverted_state.snapshot.term
-        else:
-            index = 0
-            term = 0
-        if reverted_state.snapshot is not None:
-            await self._restore_stored(reverted_state.snapshot)
-        elif (swap_state := self._fsm.blank()) is not None:
-            swap_state()
-        applier.skip_to_snapshot(index, term)
-        self.stable_index = max(reverted_state.last_index, index)
-        return CompletedWork(stable_index=self.stable_index, reverted=reverted_state)
+        applier.hidden = None
+        snapshot = reverted_state.snapshot or SnapshotMeta()
+        self.stable_index = max(reverted_state.last_index, snapshot.index)
+        # Only a server that has restarted since the restore no longer has the previous state in memory.
+        if not (self.is_state_readable() and snapshot.index <= applier.index <= self.stable_index):
+            applier.show(await self._load_stored(snapshot) if snapshot.id else LoadedState(snapshot, self._fsm.blank()))
+        return CompletedWork(stable_index=self.stable_index, reverted=reverted_state, applied_index=applier.index)
 
     async def close(self) -> None:
         """Discard the snapshots that were not installed, and close the storage."""

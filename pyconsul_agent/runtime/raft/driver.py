@@ -25,7 +25,7 @@ from pyconsul_agent.aio.log import Log
 from pyconsul_agent.aio.tasks import TaskOwner
 from pyconsul_agent.aio.timeouts import sleep
 from pyconsul_agent.env.base import Clock, Worker
-from pyconsul_agent.errors import RaftError, StartAgain, StorageDamaged
+from pyconsul_agent.errors import RaftError, RestoredWhileCommitting, StartAgain, StorageDamaged
 from pyconsul_agent.primitives.record import Record, replace
 from pyconsul_agent.raft.config import RaftConfig
 from pyconsul_agent.raft.core import Raft
@@ -138,6 +138,7 @@ class RaftNode(RaftStatus):
         self._stored_event = asyncio.Event()
         self._disk = Persister(storage, fsm, blocking, log, clock, meter)
         self._disk.before_restore = before_restore
+        self._disk.is_state_readable = lambda: self.is_readable
         self._on_applied_bytes = on_applied_bytes
         self._open_requests: dict[int, _OpenRequest] = {}
         """The peers' requests that the core has not responded to yet, by token."""
@@ -299,6 +300,8 @@ class RaftNode(RaftStatus):
             await self._proposal_limiter.wait_and_take(count, size)
         try:
             self.check_running()
+            if self._applier.hidden is not None and self._raft.role is Role.LEADER:
+                raise RestoredWhileCommitting  # it was decided on the state that the restore replaces
             now = clock.boottime()
             timestamp = appended_at(clock)
             # All chunks are proposed by one leader without yielding. If all commit, they are consecutive entries of one
@@ -324,7 +327,7 @@ class RaftNode(RaftStatus):
         """
         clock = self._clock
         size = len(data)
-        if not self.running or not self._proposal_limiter.reserve(1, size):
+        if not self.running or self._applier.hidden is not None or not self._proposal_limiter.reserve(1, size):
             return False
         self._meter.applied.add(1)
         ticket = self._raft.propose(EntryType.COMMAND, data, clock.boottime(), extensions, appended_at(clock))
@@ -538,6 +541,8 @@ class RaftNode(RaftStatus):
         self._send(ready.before_sync)
         for event in ready.events:
             self._log_event(event)
+        if ready.settle:
+            self._applier.show_hidden()
         # Committed entries are already durable, so a leader applies them immediately. On a follower, that would delay
         # the response that the leader is waiting for.
         apply_after_storing = bool(ready.entries) and not ready.answers and self._raft.role is not Role.LEADER

@@ -75,9 +75,14 @@ class RaftStatus:
         return self._raft.behind_s(self._clock.boottime())
 
     @property
+    def is_readable(self) -> bool:
+        """Whether the state is a committed one. During a restore, it may be the state that is being replaced."""
+        return self._disk.restored.is_set() and not (self.running and 0 < self._raft.unproven <= self._applier.index)
+
+    @property
     def settled(self) -> bool:
-        """Whether the state is safe to read: the newest snapshot is loaded, and no uncommitted restore is in effect."""
-        return self._disk.restored.is_set() and not (self.running and self._raft.unproven)
+        """Whether decisions may rest on the state: it is readable, and no restore is about to replace it."""
+        return self.is_readable and not (self.running and (self._raft.unproven or self._applier.hidden is not None))
 
     @property
     def has_caught_up(self) -> bool:

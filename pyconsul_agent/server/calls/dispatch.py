@@ -199,7 +199,7 @@ class Dispatcher:
     def can_serve_reads(self, stale: bool) -> bool:
         """Return whether a default or stale read may be served from the state in this loop iteration."""
         if stale:
-            return self._has_state and self._readiness.is_settled()
+            return self._has_state and self._readiness.is_readable()
         return self._consistency.is_current() and not (self._gate.is_closed or self._readiness.is_stray())
 
     def would_wait_for_leader(self, request: object) -> bool:
@@ -306,10 +306,10 @@ class Dispatcher:
             return self._with_meta(method, await endpoint.run(request))
         is_stale = method.is_read and request.allow_stale
         if is_stale and self._has_state:
-            # A restore replaces the local state before it is committed. If the leader then fails, the restore is
-            # undone, and a read served in between would have returned data that the cluster never had.
-            if not self._readiness.is_settled():
-                await self._wait_until_settled()
+            # A server that restarts during a restore loads the new state before that is committed. If the leader then
+            # fails, the restore is undone, and a read in between would have returned data that the cluster never had.
+            if not self._readiness.is_readable():
+                await self._wait_until_readable()
             await self._consistency.verify_before_read(request)
             return self._with_meta(method, await endpoint.run(request))
         if is_stale and body is not None and not self._leadership.leader_address:
@@ -326,11 +326,11 @@ class Dispatcher:
             self._leadership.is_leader or self._leadership.last_contact_s is not None
         ) and self._readiness.is_caught_up()
 
-    async def _wait_until_settled(self) -> None:
+    async def _wait_until_readable(self) -> None:
         """Wait until a restore is committed or undone. Raises RPCError after the hold timeout."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._leader_wait.timeout_s
-        while not self._readiness.is_settled():
+        while not self._readiness.is_readable():
             if loop.time() >= deadline:
                 raise RPCError(RESTORING_ERROR)
             await self._leader_wait.pause(self._leader_wait.notifier.version)

@@ -27,8 +27,8 @@ class ServerReadiness:
             return False
         return len(voters(self._raft.configuration()[0])) == 1
 
-    def is_settled(self) -> bool:
-        return self._raft.settled
+    def is_readable(self) -> bool:
+        return self._raft.is_readable
 
     def is_caught_up(self) -> bool:
         return self._raft.has_caught_up and self._state_watch.is_usable()

@@ -35,7 +35,7 @@ lazy from pyconsul_agent.server.grpc.subscribe import Subscriptions
 class Streaming:
     """Serves gRPC connections (first byte 8).
 
-    See `protocols.Readiness` for `is_settled`. `call` makes operators' RPCs.
+    See `protocols.Readiness` for `is_readable`. `call` makes operators' RPCs.
     """
 
     def __init__(
@@ -48,7 +48,7 @@ class Streaming:
         tokens: TokenResolver,
         *,
         datacenter: str,
-        is_settled: Callable[[], bool] = lambda: True,
+        is_readable: Callable[[], bool] = lambda: True,
         call: RemoteCaller | None = None,
         leader_address: Callable[[], str] = str,
     ) -> None:
@@ -60,7 +60,7 @@ class Streaming:
         self._servers = servers
         self._tokens = tokens
         self._datacenter = datacenter
-        self._is_settled = is_settled
+        self._is_readable = is_readable
         self._store = store
         self.feeds = Feeds(store)
         self._server: GRPCServer | None = None
@@ -70,7 +70,7 @@ class Streaming:
         """Serve a connection whose first byte has already been read."""
         if self._server is None:
             subscriptions = Subscriptions(
-                self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._is_settled, self._store
+                self.feeds, self._tokens, self._datacenter, self._forward_subscription, self._is_readable, self._store
             )
             unary_methods = peering_methods(self.call_peering) if self._call else {}
             if self._call:

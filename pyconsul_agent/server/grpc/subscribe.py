@@ -48,13 +48,13 @@ class Subscriptions:
         tokens: TokenResolver,
         datacenter: str,
         subscribe_remote: RemoteSubscribe,
-        is_settled: Callable[[], bool],
+        is_readable: Callable[[], bool],
         store: Store,
     ) -> None:
         self._feeds = feeds
         self._store = store
         self._tokens = tokens
-        self._is_settled = is_settled
+        self._is_readable = is_readable
         self._datacenter = datacenter
         self._subscribe_remote = subscribe_remote
 
@@ -66,9 +66,9 @@ class Subscriptions:
         if request.datacenter not in ("", self._datacenter):
             await self._relay_remote_events(request, send)
             return
-        if not self._is_settled():
-            # A restored state that may still be undone must stay hidden (P4). The restore ended all open calls. A
-            # server that still replays its log would take a subscriber back in time.
+        if not self._is_readable():
+            # A restored state that may still be undone must stay hidden (P4). A server that still replays its log
+            # would take a subscriber back in time.
             raise GRPCError(Status.UNAVAILABLE, RESTORING_ERROR)
         if not request.key:
             raise GRPCError(Status.INVALID_ARGUMENT, KEY_REQUIRED_ERROR)

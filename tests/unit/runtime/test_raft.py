@@ -480,8 +480,8 @@ def test_unreplicated_restore_is_reverted():
         for member in followers:
             member.kill()
         restoring = asyncio.ensure_future(leader.do(lambda node: node.restore(*restore_args)))
-        await until(lambda: leader.disk.restored is not None and leader.machine.items == NEW)
-        assert not leader.node.settled
+        await until(lambda: leader.disk.restored is not None and not leader.node.settled)
+        assert leader.node.is_readable and leader.machine.items == OLD
         assert not leader.node.lease_valid
         leader.kill()
         await asyncio.gather(restoring, return_exceptions=True)
@@ -491,7 +491,7 @@ def test_unreplicated_restore_is_reverted():
         leader.process.start()
         await until(lambda: leader.node is not None and leader.machine.restores)
         assert leader.machine.items == NEW
-        assert not leader.node.settled
+        assert not leader.node.is_readable
         await assert_converged(cluster, new=False)
         assert ("event", "raft_restore_undone") in [line[:2] for line in leader.log.lines]
 

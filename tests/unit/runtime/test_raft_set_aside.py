@@ -118,7 +118,8 @@ class Counter:
         self.state, self.applied = b"", 0
 
     def restore(self, chunks, bytes_max=None, drops_unknown=False):
-        self.state = b"".join(chunks)
+        restored_state = b"".join(chunks)
+        return lambda: setattr(self, "state", restored_state)
 
     def apply(self, entry):
         self.applied += 1

@@ -7,7 +7,7 @@ class Ready:
     def is_stray(self):
         return False
 
-    def is_settled(self):
+    def is_readable(self):
         return True
 
     def is_caught_up(self):

@@ -60,7 +60,7 @@ class World:
             self.directory,
             UnrestrictedResolver(),
             datacenter="dc1",
-            is_settled=lambda: self.settled,
+            is_readable=lambda: self.settled,
         )
         self.server = RPCServer(local_net, Clock(), self.log, None, grpc=self.streaming.serve)
         self.pool = GRPCPool(ServerDialer(self.net), Clock(), self.log)
