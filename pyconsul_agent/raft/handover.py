@@ -9,6 +9,7 @@ leader has to notice, and it acts only on evidence that the other voters form a 
 * A quorum of the other voters report in their responses that they cannot connect to it.
 * It commits nothing, for whatever reason, although a quorum of the other voters respond. The next leader may have the
   same problem, so each such handover tells the successor to wait twice as long.
+  That also ends a restore whose snapshot a quorum cannot store: the successor lacks it, so it is undone.
 
 The first two rules cover leaders that still commit.
 """
@@ -34,6 +35,8 @@ PATIENCE_S = 8.0
 PATIENCE_S_MAX = 300.0
 """How long a leader may commit nothing: at first, and after repeated handovers for that reason."""
 STALL_HISTORY_S = 3 * PATIENCE_S_MAX
+SNAPSHOT_REFUSALS_MIN = 3
+"""After this many refusals in a row, a follower no longer counts as receiving a snapshot."""
 
 REASON_NO_COMMITS = "the leader cannot commit, although a quorum of the other servers respond"
 REASON_SLOW_DISK = "the leader's disk is stalled or much slower than the disks of the other servers"
@@ -51,9 +54,11 @@ def step(s: State, now: float) -> None:
         s.stalls = _recent_stalls(s, now) + 1
         s.stalled_at = now
         s.leader_health.stalled_since = now
-        _start_transfer(
-            s, REASON_NO_COMMITS, now, target=max(_eligible_successors(s, now), key=attrgetter("match")).server.id
-        )
+        successors = _eligible_successors(s, now)
+        refusing = [peer for peer in successors if peer.snapshot_refusals >= SNAPSHOT_REFUSALS_MIN]
+        if len(refusing) >= quorum_size(len(s.current_voters())):
+            successors = refusing  # a server that has the snapshot could commit no more than this one
+        _start_transfer(s, REASON_NO_COMMITS, now, target=max(successors, key=attrgetter("match")).server.id)
 
 
 def _stalled_s(s: State, now: float) -> float:
@@ -85,9 +90,12 @@ def _commit_timeout_s(s: State, now: float) -> float:
     election would add to their work.
     """
     idle_peers = [
-        peer for peer in _eligible_successors(s, now) if peer.last_log <= peer.match and not peer.snapshot_sequence
+        peer
+        for peer in _eligible_successors(s, now)
+        if peer.snapshot_refusals >= SNAPSHOT_REFUSALS_MIN
+        or (peer.last_log <= peer.match and not peer.snapshot_sequence and not s.unproven)
     ]
-    if s.unproven or len(idle_peers) < quorum_size(len(s.current_voters())):
+    if len(idle_peers) < quorum_size(len(s.current_voters())):
         return PATIENCE_S_MAX
     return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)
 

@@ -389,6 +389,7 @@ def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | 
     if reply is None or isinstance(reply, str):
         if reply is not None:
             peer.contact = now
+            peer.snapshot_refusals += was_snapshot
         _on_append_failed(s, peer, inflight, now)
         return
     if isinstance(reply, AppendEntriesResponse | InstallSnapshotResponse) and reply.term > s.term:
@@ -436,7 +437,7 @@ def _campaign_at_once(s: State, now: float) -> None:
 
 
 def _on_append_accepted(s: State, peer: Peer, sequence: int, inflight: InflightRequest, now: float) -> None:
-    peer.failures = 0
+    peer.failures = peer.snapshot_refusals = 0
     peer.retry_at = now
     peer.match = max(peer.match, inflight.last)
     peer.next = max(peer.next, inflight.last + 1)

@@ -28,6 +28,7 @@ def leader(monkeypatch):
                 match=0,
                 last_log=0,
                 snapshot_sequence=0,
+                snapshot_refusals=0,
                 log_state=LogState.COMPLETE,
             )
             for server in servers[1:]
@@ -155,3 +156,12 @@ def test_stalled_leader_delays_handover_to_maximum_while_follower_is_busy(leader
     setattr(leader.peers["b"], work, 1)
     stall(leader, 400)
     assert leader.handovers == [handover.PATIENCE_S_MAX]
+
+
+@pytest.mark.parametrize(("refusals", "after_s"), [((3, 3), 8), ((3, 2), 300), ((9, 0), 300)])
+def test_a_restore_is_given_up_early_only_if_a_quorum_keeps_refusing_it(leader, refusals, after_s):
+    leader.unproven = 1
+    for peer, count in zip(leader.peers.values(), refusals, strict=True):
+        peer.snapshot_sequence, peer.snapshot_refusals = 1, count
+    stall(leader, 301)
+    assert leader.handovers[0] == after_s

@@ -5,6 +5,7 @@ import contextlib
 
 import pytest
 
+from pyconsul_agent.errors import StorageError
 from pyconsul_agent.runtime.raft.memory_storage import MemorySink
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.cluster_support import another_leader, run_example
@@ -23,7 +24,7 @@ class Restore:
         self.followers = [node for node in run.cluster.servers if node is not self.leader]
         self.seen = {node.name: [CURRENT] for node in run.cluster.servers}
         self.watched = []
-        self.slow_disks = []
+        self.slow_disks, self.full_disks = [], []
         self._readers = []
         finish = MemorySink.finish
 
@@ -33,6 +34,8 @@ class Restore:
         async def finish_slowly(sink):
             while is_among(sink, self.slow_disks):
                 await asyncio.sleep(0.01)
+            if is_among(sink, self.full_disks):
+                raise StorageError("raft snapshots: it is larger than half of the free disk space")
             return await finish(sink)
 
         monkeypatch.setattr(MemorySink, "finish", finish_slowly)
@@ -138,6 +141,23 @@ def test_a_server_that_restarts_during_a_restore_does_not_answer_from_it(monkeyp
         await run.alive()
         assert await restore.end() == CURRENT
         assert list(restore.seen.values()) == [[CURRENT]] * 3
+
+    run_example(scenario)
+
+
+@pytest.mark.gate
+@pytest.mark.parametrize(("full_count", "status", "value"), [(1, 200, SAVED), (2, 500, CURRENT)])
+def test_a_restore_that_no_quorum_can_store_is_undone(monkeypatch, full_count, status, value):
+    async def scenario(run):
+        restore = Restore(run, monkeypatch)
+        restore.full_disks = restore.followers[:full_count]
+        await restore.begin()
+        async with asyncio.timeout(15):
+            assert (await restore.request).status == status
+            await run.put(restore.leader.name, "other", "written")
+        restore.full_disks.clear()
+        assert await restore.end() == value
+        assert {values[-1] for values in restore.seen.values()} == {value}
 
     run_example(scenario)
 
