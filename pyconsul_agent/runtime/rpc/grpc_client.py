@@ -105,8 +105,7 @@ class GRPCPool:
     async def _connection(self, server: ServerAddress) -> _Connection:
         """Return the connection to a server. Calls that start together pass here one per event loop iteration.
 
-        That keeps the loop responsive when thousands of subscriptions move to another server, because `h2` counts all
-        open streams for each new one.
+        That keeps the loop responsive when thousands of subscriptions move to another server.
         """
         _, connection = await self._connect([server])
         async with self._turn:
@@ -310,7 +309,9 @@ class _Connection:
         self.http.credit(call.number, call.withheld)
         if not call.over:
             self.http.reset(call.number)
-        await self.flush()
+        # The reading task reports a lost connection. Raising it here would replace the caller's cancellation.
+        with suppress(ConnectionLost):
+            await self.http.flush()
 
     async def flush(self) -> None:
         """Write any buffered frames. Raises GRPCError."""

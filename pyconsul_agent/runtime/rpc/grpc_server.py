@@ -264,7 +264,10 @@ class _Connection:
         async def send(data: bytes) -> None:
             if not call.response_started:
                 call.response_started = True
-                self._http.h2.send_headers(number, headers)
+                try:
+                    self._http.h2.send_headers(number, headers)
+                except ProtocolError as error:
+                    raise ConnectionLost(f"stream closed: {error}") from error
                 if call.inbox is not None:
                     call.inbox.cutter.bytes_max = self._server.duplex_bytes_max
             await self._http.send(number, data)

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 from h2.errors import ErrorCodes
 from h2.events import ConnectionTerminated, ResponseReceived, StreamReset
+from h2.stream import H2Stream
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -29,6 +30,7 @@ from pyconsul_agent.structs.subscribe import SubscribeRequest
 from pyconsul_agent.wire.grpc import GRPCError, NotOffered, Status, encode_message
 from pyconsul_agent.wire.subscribe import PATH, REQUEST, STATE_REPLACED_ERROR
 from tests.support.memory_net import Clock, MemoryNet, run
+from tests.support.waiting import eventually
 from tests.unit.server.subscribe_support import (
     CONNECT,
     HEALTH,
@@ -222,6 +224,54 @@ async def test_restore_resets_subscriptions(world):
             assert (end.value.status, end.value.text) == (Status.ABORTED, STATE_REPLACED_ERROR)
     async with world.subscribe() as stream:
         assert await snapshot(stream) == (["web1"], 11)
+
+
+@pytest.mark.heavy
+@in_world
+async def test_thousands_of_subscriptions_start_again_once_and_in_linear_time_after_a_restore(world):
+    world.write(register("web"))
+    count = 3000
+    statuses, snapshots = [], []
+
+    async def follow():
+        for _ in range(2):
+            async with world.subscribe() as stream:
+                snapshots.append(await snapshot(stream))
+                with pytest.raises(GRPCError) as end:
+                    await anext(stream)
+                statuses.append(end.value.status)
+
+    is_open = mock.Mock(side_effect=H2Stream.open.fget)
+    with mock.patch.object(H2Stream, "open", property(lambda stream: is_open(stream))):
+        async with asyncio.TaskGroup() as group:
+            for _ in range(count):
+                group.create_task(follow())
+            for round_number in (1, 2):
+                await eventually(lambda number=round_number: len(snapshots) == number * count)
+                world.store.restore(copy_store(world.store))
+    assert statuses == [Status.ABORTED] * 2 * count
+    assert is_open.call_count < 20 * count
+
+
+@in_world
+async def test_a_subscription_times_out_although_its_connection_is_closing(world):
+    world.write(register("web"))
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(1), world.subscribe() as stream:
+            await snapshot(stream)
+            transport = world.pool._connections[SERVER].http._writer.transport
+            with mock.patch.object(transport, "is_closing", return_value=True):
+                await anext(stream)
+
+
+@in_world
+async def test_a_client_that_leaves_before_its_first_reply_is_no_error(world):
+    async with world.raw() as client:
+        client.subscribe()
+        client.h2.close_connection()
+        client.flush()
+        await asyncio.sleep(1)
+    assert world.log.messages("error") == []
 
 
 @in_world
