@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sys
+
 DEPENDENCIES = (
     "aiohttp",
     "cryptography",
@@ -9,6 +11,7 @@ DEPENDENCIES = (
     "fastcrc",
     "h2",
     "httptools",
+    *(["isal"] if sys.platform == "linux" else []),
     "jwt",
     "msgpack",
     "msgspec",
