@@ -125,7 +125,7 @@ class Persister:
         sink = self.sinks.pop(install.token)
         name = sink.meta.id
         meta = install.meta
-        hidden_meta = applier.hidden and applier.hidden.meta
+        hidden_meta = None if applier.hidden is None else applier.hidden.meta
         applier.hidden = None  # there is memory for only two states
         self.before_restore()
         started_at = self._now()
