@@ -33,7 +33,7 @@ from pyconsul_agent.cli.settings.directory import (
     SECTIONS,
     Directory,
     read_directory,
-    remove_file,
+    remove_files,
     write_file,
 )
 from pyconsul_agent.cli.settings.keys import ProgramStateFilter, read_with_expiries, value_of
@@ -283,9 +283,7 @@ def _write(
     write_file(root, INCOMPLETE_MARKER_FILE, INCOMPLETE_TEXT)
     if manifest is not None and manifest != directory.manifest:
         write_file(root, MANIFEST, encode_manifest(manifest))
-    for name in outdated_names:
-        remove_file(root, name)
-        report(context, [f"Removed {printable(str(root / name))}"])
+    remove_files(root, outdated_names, lambda name: report(context, [f"Removed {printable(str(root / name))}"]))
     with Progress(context.err, "Exporting", len(export.files), unit="files") as progress:
         for name, data in export.files.items():
             if name not in existing_files or existing_files[name].data != data:

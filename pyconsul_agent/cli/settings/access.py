@@ -59,7 +59,7 @@ def read_files(directory: Directory, errors: list[str]) -> AccessFiles:
     access_files = AccessFiles()
     meta_files = [file for file in directory.files[POLICIES] if file.name.endswith(META_SUFFIX)]
     _read_each(
-        [file for file in directory.files[POLICIES] if file not in meta_files],
+        [file for file in directory.files[POLICIES] if not file.name.endswith(META_SUFFIX)],
         _parse_policy,
         access_files.policies,
         errors,
@@ -183,25 +183,29 @@ class _Planner:
         self.roles = {role["Name"].lower(): role for role in cluster.read_roles(api)}
 
     @cached_property
-    def _tokens(self) -> list[Document]:
-        return self._api.json(call(ACL.tokens)) or []
+    def _tokens_by_used_id(self) -> dict[str, list[Document]]:
+        return _by_id(self._api.json(call(ACL.tokens)) or [], self._used_ids)
 
     @cached_property
     def _own_token(self) -> Document:
         token: Document = self._api.json(call(ACL.own_token))
         return token
 
-    def _token_uses(self, token: Document, stored_object: Document) -> bool:
-        """Return whether a token has a policy or role, directly or through one of its roles."""
-        granting_role_ids = {role["ID"] for role in self.roles.values() if stored_object["ID"] in _linked_ids(role)}
-        return not _linked_ids(token).isdisjoint({stored_object["ID"], *granting_role_ids})
+    @cached_property
+    def _policy_ids_by_role(self) -> dict[str, set[str]]:
+        return {role["ID"]: _linked_ids(role) for role in self.roles.values()}
+
+    def _used_ids(self, token: Document) -> set[str]:
+        """Return the IDs of the policies and roles that a token has, directly or through one of its roles."""
+        linked_ids = _linked_ids(token)
+        return linked_ids.union(*(self._policy_ids_by_role.get(linked_id, ()) for linked_id in linked_ids))
 
     def _require_force_if_used(self, verb: str, change: Change, stored_object: Document) -> None:
         """Refuse to prune or empty a policy or role that tokens use, unless -force was given."""
-        token_names = [_token_name(token) for token in self._tokens if self._token_uses(token, stored_object)]
+        token_names = [_token_name(token) for token in self._tokens_by_used_id.get(stored_object["ID"], ())]
         if not token_names:
             return
-        if self._token_uses(self._own_token, stored_object):
+        if stored_object["ID"] in self._used_ids(self._own_token):
             self._plan.errors.append(f"Cannot {verb} {change}: the token used by this command uses it")
             return
         impact_message = f"that takes permissions from {len(token_names)} token(s): {format_names(token_names)}"
@@ -282,11 +286,11 @@ class _Planner:
             if scope.owns_role(role["Name"]):
                 self._plan_deletion(Change(DELETE, "role", role["Name"], encode_json_file(stored_role(role))), role)
         policies = [policy for policy in policies if scope.owns_policy(policy["Name"])]
+        other_roles_by_policy = _by_id(other_roles, _linked_ids)
         for policy in policies:
             change = Change(DELETE, "policy", policy["Name"], _policy_text(policy))
-            for role in other_roles:
-                if policy["ID"] in _linked_ids(role):
-                    self._plan.errors.append(f"Cannot prune {change}: the role {role['Name']} uses it")
+            for role in other_roles_by_policy.get(policy["ID"], ()):
+                self._plan.errors.append(f"Cannot prune {change}: the role {role['Name']} uses it")
             self._plan_deletion(change, policy)
         return {policy["Name"].lower() for policy in policies}
 
@@ -331,6 +335,15 @@ def plan_access(
 def _linked_ids(holder: Document) -> set[str]:
     """Return the IDs of the policies and roles that a token or role has."""
     return {link["ID"] for name in ("Policies", "Roles") for link in holder.get(name) or ()}
+
+
+def _by_id(holders: list[Document], ids_of: Callable[[Document], set[str]]) -> dict[str, list[Document]]:
+    """Group tokens or roles under each of the IDs that `ids_of` returns for them."""
+    groups: dict[str, list[Document]] = {}
+    for holder in holders:
+        for linked_id in ids_of(holder):
+            groups.setdefault(linked_id, []).append(holder)
+    return groups
 
 
 def _token_name(token: Document) -> str:
