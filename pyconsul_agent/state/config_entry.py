@@ -18,7 +18,7 @@ from pyconsul_agent.state.discovery_chain import (
     key,
     proxy_protocol,
 )
-from pyconsul_agent.state.schema import Tables, unserved_parts
+from pyconsul_agent.state.schema import Tables, has_permissions, unserved_parts
 from pyconsul_agent.state.store import Store, Txn
 from pyconsul_agent.state.system import VIRTUAL_IPS, feature_enabled_index
 from pyconsul_agent.state.table import fold, join
@@ -358,7 +358,7 @@ class _AffectedEntries:
         elif kind in (SERVICE_INTENTIONS, INGRESS_GATEWAY):
             self._add_entries([entry] if entry is not None else [])
         else:
-            self._add_entries(_entries_of_kind(tables, SERVICE_INTENTIONS))
+            self._add_entries(_breakable_intentions(tables))
             self._add_chain(name)
             self._add_entries(tables.config_entries.lookup("link", fold(name)))
         for ingress in self.ingresses:
@@ -378,6 +378,21 @@ class _AffectedEntries:
                 self.intentions.append(entry)
             else:
                 self._add_chain(entry_name(entry))
+
+
+def _breakable_intentions(tables: Tables) -> list[ConfigEntry]:
+    """Return the intentions that have L7 permissions, or whose service has a router, a splitter or a resolver.
+
+    compat: Consul compiles the chains of all intentions for each write. The others cannot fail: they have the default
+    chain, and accept any protocol.
+    """
+    table = tables.config_entries
+    names = {fold(entry_name(entry)) for entry in table.iter_lookup("layer7", b"")}
+    for graph_kind in GRAPH_KINDS:
+        rarer, other = sorted((join(fold(kind), b"") for kind in (graph_kind, SERVICE_INTENTIONS)), key=table.count)
+        candidates = (row_key.removeprefix(rarer) for row_key in table.keys(rarer))
+        names.update(name for name in candidates if other + name in table.rows)
+    return [table.rows[join(fold(SERVICE_INTENTIONS), name)] for name in sorted(names)]
 
 
 def _check_ingress(
@@ -403,7 +418,7 @@ def _check_ingress(
 
 
 def _check_intentions(intentions: ServiceIntentionsConfigEntry, protocols: Mapping[str, str]) -> None:
-    if intentions.name == WILDCARD or not any(source.permissions for source in intentions.sources or ()):
+    if intentions.name == WILDCARD or not has_permissions(intentions):
         return
     protocol = protocols.get(key(intentions.name), "")
     if not is_http_like(protocol):

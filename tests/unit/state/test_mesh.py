@@ -2,6 +2,8 @@
 
 import base64
 import itertools
+import random
+from unittest.mock import patch
 
 import pytest
 
@@ -352,6 +354,61 @@ def test_l7_permissions_require_http_protocol(bench):
     bench.entry(**body)
     with pytest.raises(RPCError, match="which is incompatible with L7 intentions permissions"):
         bench.delete("service-defaults", "db")
+
+
+def test_write_compiles_no_chain_for_plain_intentions_of_other_services(bench):
+    for number in range(20):
+        bench.entry(kind="service-intentions", name=f"s{number}", sources=[{"Name": "web", "Action": "allow"}])
+        bench.entry(kind="service-resolver", name=f"r{number}")
+    with patch.object(config_entry, "compile_chain", wraps=config_entry.compile_chain) as compile_chain:
+        bench.entry(kind="service-defaults", name="db", protocol="http")
+    assert [call.args[0].service for call in compile_chain.call_args_list] == ["db"]
+
+
+def test_chain_of_plain_intentions_is_checked_at_any_distance(bench):
+    bench.entry(kind="service-resolver", name="c", subsets={"v1": {}})
+    bench.entry(kind="service-resolver", name="b", redirect={"Service": "c"})
+    bench.entry(kind="service-resolver", name="a", failover={"*": {"Service": "b"}})
+    bench.entry(kind="service-intentions", name="A", sources=[{"Name": "web", "Action": "allow"}])
+    with patch.object(config_entry, "compile_chain", wraps=config_entry.compile_chain) as compile_chain:
+        bench.entry(kind="service-resolver", name="c")
+    assert [call.args[0].service for call in compile_chain.call_args_list] == ["A", "b", "c"]
+
+
+def drawn_entry_outcomes(seed):
+    """Return the error, or None, of each of a series of random writes, and the resulting state."""
+    bench, draw, outcomes = Bench(), random.Random(seed), []
+    grants = [{"Action": "allow"}, {"Permissions": [{"Action": "allow", "HTTP": {"PathExact": "/x"}}]}]
+    for _ in range(120):
+        name, other = draw.sample("abcde", 2)
+        name = draw.choice([name] * 5 + [name.upper()])
+        kind, body = draw.choice(
+            [
+                ("service-defaults", {"protocol": draw.choice(["http", "http", "tcp"])}),
+                ("service-intentions", {"sources": [{"Name": "web", **draw.choice(grants)}]}),
+                ("service-resolver", draw.choice([{"redirect": {"Service": other}}, {"subsets": {"v1": {}}}])),
+                ("service-splitter", {"splits": [{"Weight": 100, "Service": other}]}),
+                ("service-router", {"routes": [{"Destination": {"Service": other}}]}),
+            ]
+        )
+        try:
+            outcomes.append(
+                bench.delete(kind, name) if draw.random() < 0.25 else bench.entry(kind=kind, name=name, **body)
+            )
+        except RPCError as error:
+            outcomes.append(str(error))
+    return outcomes, StateMachine(bench.store, lambda: 0.0).state_digest()
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_writes_end_as_if_the_chains_of_all_intentions_were_compiled(seed):
+    def all_intentions(tables):
+        return tables.config_entries.scan(b"service-intentions\0")
+
+    outcomes, digest = drawn_entry_outcomes(seed)
+    with patch.object(config_entry, "_breakable_intentions", all_intentions):
+        assert drawn_entry_outcomes(seed) == (outcomes, digest)
+    assert 10 < outcomes.count(None) < len(outcomes) - 10
 
 
 def test_intention_hash_matches_recording():
