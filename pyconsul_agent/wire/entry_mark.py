@@ -19,8 +19,12 @@ CHECKPOINT_TYPES = bytes((CommandType.LOG_VERIFIER, CommandType.LOG_VERIFIER | I
 _CHECKPOINT_MAGIC = 0xAFD1F9D60392A503.to_bytes(8, "little")
 """The start of a checkpoint's extensions. No valid protobuf message starts with it."""
 _REGISTRATION_TYPES = bytes((CommandType.REGISTER, CommandType.TXN))
-_FREE_FORM_MAP = pattern(rb"(?:\xa6Config|\xa9Arguments)[\x81-\x8f\xde\xdf]")
-"""A proxy's free-form field with a map that is not empty. Other data may match too, and the mark does it no harm."""
+_CONFIG_MAP = pattern(rb"\xa6Config[\x81-\x8f\xde\xdf]")
+_ARGUMENTS_MAP = pattern(rb"\xa9Arguments[\x81-\x8f\xde\xdf]")
+"""A proxy's free-form fields with a map that is not empty. Other data may match too, and the mark does it no harm.
+
+Two patterns that start with a literal are searched several times as fast as one with alternatives.
+"""
 
 
 def is_checkpoint(data: bytes, extensions: bytes | None) -> bool:
@@ -33,7 +37,7 @@ def needs_mark(data: bytes, extensions: bytes | None) -> bool:
     if not data:
         return False
     if data[0] in _REGISTRATION_TYPES:
-        return _FREE_FORM_MAP.search(data) is not None
+        return bool(_CONFIG_MAP.search(data) or _ARGUMENTS_MAP.search(data))
     return data[0] in CHECKPOINT_TYPES and not is_checkpoint(data, extensions)
 
 
