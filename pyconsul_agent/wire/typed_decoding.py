@@ -1,12 +1,12 @@
 """Decodes ordinary msgpack messages with msgspec, which builds the structs in C.
 
 `wire.msgpack` defines what a message means, and decodes whatever a decoder from this module declines: unknown fields,
-nil in place of a zero value, invalid UTF-8, the bin and ext types, deep nesting, and all malformed data.
+nil in place of a zero value, text that is not UTF-8, the bin and ext types, deep nesting, and all malformed data.
 
 msgspec needs help with two types:
 
 * Consul sends `bytes` as a string, which msgspec does not accept. A struct that contains bytes is decoded into a twin
-  that has text in their place, and is then copied.
+  that leaves them packed, and is then copied. Bytes in a list or a map are decoded as text.
 * msgspec accepts more in an `Any` than `wire.msgpack` does, so these values are checked afterward.
 """
 
@@ -26,10 +26,13 @@ from pyconsul_agent.wire.field_shapes import is_plain_struct
 from pyconsul_agent.wire.go.compiled import compile_function, field_types
 from pyconsul_agent.wire.msgpack_scanner import DEPTH_MAX
 
-FALLBACK_ERRORS = (msgspec.DecodeError, ValueError, TypeError, OverflowError, RecursionError)
+FALLBACK_ERRORS = (msgspec.DecodeError, KeyError, ValueError, TypeError, OverflowError, RecursionError)
 """The errors with which a decoder declines a message. They do not mean that the message is invalid."""
 
 _SCALAR_TYPES = frozenset({str, int, float, bool, type(None), Duration, Float32})
+_PACKED_NIL = b"\xc0"
+_STRING_HEADER_BYTES = dict.fromkeys(range(0xA0, 0xC0), 1) | {0xD9: 2, 0xDA: 3, 0xDB: 5}
+"""The size of a packed string's header, by its first byte. Any other value raises KeyError, and is thus declined."""
 
 
 class _Unsupported(Exception):
@@ -41,6 +44,9 @@ class _DecodePlan(Record):
 
     decoded: Any
     finish: Callable[[Any], Any] | None = None
+
+
+_PACKED_BYTES = _DecodePlan(msgspec.Raw)
 
 
 @cache
@@ -101,6 +107,8 @@ def _struct_plan(kind: Any) -> _DecodePlan:
         elif _is_optional(hints[name]) and is_plain_struct(hint) and typed_decoder(hint) is None:
             # An optional part, such as a transaction's intention, is usually nil. Any other value is declined.
             plans[name] = _DecodePlan(bool, _raise_for_fallback)
+        elif hint is bytes:
+            plans[name] = _PACKED_BYTES
         else:
             plans[name] = _plan_for_type(hint)
         # Nil means the field's default, but msgspec would store None in any field that allows it.
@@ -119,14 +127,22 @@ def _mirror_struct_plan(kind: Any, plans: Mapping[str, _DecodePlan]) -> _DecodeP
     """Define a struct that has the decoded types of these fields, and generate the function that copies it."""
     mirror_struct = msgspec.defstruct(
         kind.__name__,
-        [(name, plan.decoded | None, None) for name, plan in plans.items()],
+        [
+            (name, plan.decoded, _PACKED_NIL) if plan is _PACKED_BYTES else (name, plan.decoded | None, None)
+            for name, plan in plans.items()
+        ],
         rename={field.name: field.metadata["wire"] for field in fields(kind)},
         forbid_unknown_fields=True,
         gc=False,  # a decoded message has no cycles
     )
-    names = {"kind": kind, "zero": kind()} | {f"finish_{name}": plan.finish for name, plan in plans.items()}
+    names = {"kind": kind, "zero": kind(), "nil": _PACKED_NIL, "header_bytes": _STRING_HEADER_BYTES}
+    names |= {f"finish_{name}": plan.finish for name, plan in plans.items()}
     lines = []
     for name, plan in plans.items():
+        if plan is _PACKED_BYTES:
+            content = "packed[header_bytes[packed[0]]:]"
+            lines.append(f"    {name}=zero.{name} if (packed := bytes(value.{name})) == nil else {content},")
+            continue
         expression = f"finish_{name}(value.{name})" if plan.finish else f"value.{name}"
         lines.append(f"    {name}=zero.{name} if value.{name} is None else {expression},")
     return _DecodePlan(

@@ -13,6 +13,7 @@ from pyconsul_agent.primitives.record import fields, is_record
 from pyconsul_agent.structs import methods, requests
 from pyconsul_agent.structs.base import Duration, Float32, GoStruct, GoTime, wire
 from pyconsul_agent.structs.catalog import ConnectProxyConfig, Node, ServiceConnect, ServiceDefinition
+from pyconsul_agent.structs.kv import DirEntry
 from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire import msgpack, sliced
 from pyconsul_agent.wire.go.compiled import field_types
@@ -35,7 +36,7 @@ FORMS = list(dict.fromkeys(form for method in methods.METHODS.values() for form 
 INTEGERS = [0, 1, -1, 200, 2**32, -(2**63), 2**64 - 1]
 SCALARS = {
     str: ["", "web", "é" * 20, "x" * 300],
-    bytes: [b"", b"key", "é".encode() * 20],
+    bytes: [b"", b"key", "é".encode() * 20, b"\xc0", b"\xff" * 300],
     int: INTEGERS,
     Duration: INTEGERS,
     GoTime: [GoTime(), GoTime(1614834367, 89, 60)],
@@ -126,6 +127,15 @@ def test_encoders_agree_at_the_limits_of_each_format():
     values += [(["a"] * size, {str(key): "" for key in range(size)}) for size in sizes]
     for value in (*values, numbers):
         assert msgpack.encode_rows(value) == msgpack.encode(value) == msgpack.pack(msgpack.to_plain(value))
+
+
+def test_decoders_agree_on_every_form_of_bytes():
+    values = [library.packb(value, unicode_errors="surrogateescape") for value in UNUSUAL]
+    values += [library.packb("\udcc0" * size, unicode_errors="surrogateescape") for size in (1, 31, 32, 256, 65536)]
+    values += [bytes([first]) + rest for first in range(256) for rest in (b"", b"\x01\xff", b"\x00\x01\xff")]
+    for value in values:
+        for field in (b"\xa3Key", b"\xa5Value"):
+            assert_decoders_agree(DirEntry, b"\x81" + field + value)
 
 
 def test_decoders_agree_on_free_form_values():
