@@ -8,7 +8,7 @@ import os
 import shutil
 import sqlite3
 import sys
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 
 import msgpack
 import pytest
@@ -163,6 +163,21 @@ def test_run_that_is_killed_at_any_step_can_be_repeated(raft, write_log, tmp_pat
         assert contents(copy / "raft.consul") == original
         assert load(directory) == CONVERTED
     assert 3 < shut_out_count < len(copies) - 3
+
+
+def test_converted_entries_are_written_once_and_synced(raft, monkeypatch):
+    write_wal(raft, puts(2, 12), TERM)
+    insert, settings = log_file.insert, set()
+
+    def note_and_insert(writer, entries):
+        settings.add(writer.execute("SELECT * FROM pragma_journal_mode, pragma_synchronous").fetchone())
+        insert(writer, entries)
+
+    monkeypatch.setattr(log_file, "insert", note_and_insert)
+    assert (migrate(raft)[0], settings) == (0, {("off", 2)})  # 2 is FULL
+    with closing(sqlite3.connect(raft / "log.sqlite")) as connection:
+        assert connection.execute("SELECT * FROM pragma_journal_mode, pragma_auto_vacuum").fetchone() == ("wal", 2)
+    assert load(raft) == CONVERTED
 
 
 def test_writes_of_consul_after_an_interrupted_run_are_converted(raft, monkeypatch, tmp_path):
