@@ -67,6 +67,7 @@ _SERVICE_NAME_POSITION = 2
 """The position of the service name in the tuple that `_catalog_names` returns."""
 _NO_VERSION: Version = (0, 0, b"")
 _VALUE_COLUMN = KeySetRow._fields.index("value")
+_PREVIOUS_COLUMN = KeySetRow._fields.index("previous")
 _VERSIONS_COLUMN = KeysDeletedRow._fields.index("previous")
 _ENTRY_COLUMN = NamedRow._fields.index("entry")
 _CATALOG_TEXT_COLUMNS = slice(CatalogRow._fields.index("node"), CatalogRow._fields.index("node_services"))
@@ -362,12 +363,11 @@ def row_size(row: Row) -> int:
     """Estimate how many bytes a row takes in memory."""
     row_type = row[FORM]
     if row_type == KEY_SET:
-        key_set = as_key_set(row)
-        size = ROW_OVERHEAD_BYTES + len(key_set.key)
-        if key_set.value is None:
+        size = ROW_OVERHEAD_BYTES + len(row[KEY])
+        if row[_VALUE_COLUMN] is None:
             return size
-        _, _, previous_value = key_set.previous or _NO_VERSION
-        return size + len(key_set.value) + len(previous_value)
+        _, _, previous_value = row[_PREVIOUS_COLUMN] or _NO_VERSION
+        return size + len(row[_VALUE_COLUMN]) + len(previous_value)
     if row_type == KEYS_DELETED:
         deletion = as_keys_deleted(row)
         return (
@@ -391,7 +391,7 @@ def value_bytes_of(rows: Sequence[Row]) -> int:
     for row in rows:
         if row[FORM] == KEY_SET:
             if row[_VALUE_COLUMN] is not None:
-                _, _, previous_value = as_key_set(row).previous or _NO_VERSION
+                _, _, previous_value = row[_PREVIOUS_COLUMN] or _NO_VERSION
                 total += len(row[_VALUE_COLUMN]) + len(previous_value)
         elif row[FORM] == KEYS_DELETED and row[_VERSIONS_COLUMN]:
             _, _, values = row[_VERSIONS_COLUMN]
