@@ -10,7 +10,7 @@ from pathlib import Path
 from tests.support import programs
 from tests.support.processes import ROOT
 
-RELEASES = {"0.12.0": "c63935972", "0.13.0": "253b54b6e"}
+RELEASES = {"0.13.0": "253b54b6e"}
 """The commit of each release that may share a cluster with this one. Add a release when the next one's work starts."""
 PREVIOUS_RELEASE = list(RELEASES)[-1]
 

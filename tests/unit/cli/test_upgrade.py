@@ -327,18 +327,24 @@ def test_unit_keeps_the_first_line_that_the_previous_release_looks_for():
 
 
 def test_step_back_before_the_oldest_release_is_refused_even_with_force(system, monkeypatch):
-    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 11, 0))
+    monkeypatch.setattr(releases, "release_of", lambda *_: (0, 12, 0))
     code, _, err = command("upgrade", "-force", "2")
     assert (code, active(), system.signals) == (1, "1", [])
-    assert "Take every machine back to 0.12.0 first" in err
+    assert "Take every machine back to 0.13.0 first" in err
+
+
+def test_step_from_the_oldest_release_is_made_while_the_agent_runs(system):
+    shutil.rmtree(next(releases.INSTALL_DIR.glob("lib/*/*/pyconsul_agent-*")))
+    add_package(releases.INSTALL_DIR, "pyconsul_agent", "0.13.0")
+    assert (command("upgrade", "2")[0], active()) == (0, "2")
 
 
 def test_step_from_before_the_oldest_release_needs_a_stopped_agent(system):
     shutil.rmtree(next(releases.INSTALL_DIR.glob("lib/*/*/pyconsul_agent-*")))
-    add_package(releases.INSTALL_DIR, "pyconsul_agent", "0.11.0")
+    add_package(releases.INSTALL_DIR, "pyconsul_agent", "0.12.0")
     code, _, err = command("upgrade", "2")
-    assert (code, active(), system.signals) == (1, "0.11.0", [])
-    assert "Upgrade every machine to 0.12.0 first, or stop all agents" in err
+    assert (code, active(), system.signals) == (1, "0.12.0", [])
+    assert "Upgrade every machine to 0.13.0 first, or stop all agents" in err
     system.state = "inactive dead"
     assert (command("upgrade", "2")[0], active()) == (0, "2")
 
