@@ -29,7 +29,7 @@ _RTT = re.compile(r"rtt: ([0-9.]+) ms")
 
 ARRIVAL_S, MISSED_MAX = 5.0, 3
 """Of a few dozen consecutive events, at most MISSED_MAX may take longer than ARRIVAL_S and wait for push/pull."""
-HIDDEN_TAGS = ("pyconsul", "pyconsul_can")
+HIDDEN_TAGS = ("pyconsul",)
 """pyconsul's own tags, which only Consul agents display."""
 
 

@@ -22,10 +22,7 @@ from typing import Any, cast
 
 import msgpack
 
-from pyconsul_agent.capabilities import (
-    CAPABILITIES_TAG,
-    RELEASE_TAG,
-)
+from pyconsul_agent.capabilities import RELEASE_TAG
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.primitives.record import Record, fields, replace
 from pyconsul_agent.structs.base import wire
@@ -174,9 +171,7 @@ def member_row(member: Member) -> MemberRow:
         name=member.name,
         address=address,
         port=member.port,
-        tags={
-            name: text for name, text in member.tags.items() if name not in (CAPABILITIES_TAG, RELEASE_TAG, RESTART_TAG)
-        },
+        tags={name: text for name, text in member.tags.items() if name not in (RELEASE_TAG, RESTART_TAG)},
         status=member.status.label,
         protocol_min=member.protocol_min,
         protocol_max=member.protocol_max,

@@ -11,7 +11,6 @@ ERROR_NAMES = {"error", "exc", "cause", "failure", "refusal", "outcome"}
 TEXT_SEARCHES = {"startswith", "endswith", "find", "index", "count"}
 MESSAGE_NAMES = {"reason", "message", "detail", "problem", "refusal"}
 PATTERN_SEARCHES = {"search", "match", "fullmatch", "findall"}
-CAPABILITY_TAGS = {"RELEASE_TAG", "CAPABILITIES_TAG"}
 
 
 def is_error_text(node):
@@ -57,8 +56,8 @@ def reads_capability_tag(node):
     """Other modules may announce or hide a tag, but not look it up."""
 
     def is_tag(key):
-        is_literal = isinstance(key, ast.Constant) and key.value in ("pyconsul", "pyconsul_can")
-        return is_literal or getattr(key, "id", "") in CAPABILITY_TAGS
+        is_literal = isinstance(key, ast.Constant) and key.value == "pyconsul"
+        return is_literal or getattr(key, "id", "") == "RELEASE_TAG"
 
     def is_tags(mapping):
         return ast.unparse(mapping).endswith("tags")
@@ -124,7 +123,7 @@ def test_only_metadata_tables_access_system_metadata():
         (matches_error_text, "UNKNOWN_CA in failure.message", True),
         (reads_capability_tag, "RELEASE_TAG not in member.tags", True),
         (reads_capability_tag, 'tags.get("pyconsul", "")', True),
-        (reads_capability_tag, "tags[CAPABILITIES_TAG] = announced", False),
+        (reads_capability_tag, "tags[RELEASE_TAG] = announced", False),
         (uses_raw_metadata, 'SystemMetadataRequest(op="delete")', True),
         (uses_raw_metadata, "store.tables.system_metadata.scan(prefix)", True),
     ],
