@@ -43,23 +43,16 @@ def admin_secret(trust: Trust) -> str:
 def agent_secret(seed: str, machine: Machine) -> str:
     """Return the secret of a machine's agent token.
 
-    Servers of 0.12.0 accept an ordinary machine's token as proof of its enrollment after a restore. An ephemeral
-    machine's token must differ, because its retirement leaves no record with which to reject that proof.
+    Stored tokens were derived this way, so the prefix for an ephemeral machine must stay.
     """
     return token_secret(seed, f"{EPHEMERAL} {machine.fingerprint}" if machine.retire_after_s else machine.fingerprint)
 
 
-def role_proof(grant: Grant, fingerprint: str) -> str:
+def server_proof(trust: Trust, fingerprint: str) -> str:
     """Return the secret that proves a server's role to a cluster restored from before it enrolled.
 
-    Only servers know the seed from which it is derived. A client's proof is its voucher. It also sends its agent
-    token, which servers of 0.12.0 accept instead.
+    Only servers know the seed from which it is derived. A client's proof is its voucher.
     """
-    return server_proof(grant.trust, fingerprint) if grant.role == SERVER else grant.agent_token
-
-
-def server_proof(trust: Trust, fingerprint: str) -> str:
-    """Return the proof that this key belongs to a server."""
     return token_secret(trust.seeds[-1], f"{SERVER} {fingerprint}")
 
 

@@ -96,9 +96,10 @@ class IdentityStore:
 
     def request(self) -> GrantRequest:
         """Build this machine's request for new credentials."""
+        is_server = self.identity.grant.role == SERVER
         return GrantRequest(
             name=self.identity.name,
-            agent_token=grants.role_proof(self.identity.grant, self.fingerprint),
+            agent_token=grants.server_proof(self.trust, self.fingerprint) if is_server else "",
             generation=self.trust.generation,
             voucher=self.identity.grant.voucher,
         )
