@@ -35,13 +35,13 @@ def keep_program(machine: switched.Machine) -> None:
     """Give Consul's program a second name, and guard its package. It can be repeated. Raises Failure and OSError."""
     if not os.path.lexists(machine.kept_program) and not switched.LAUNCHER.exists():
         os.link(machine.program, machine.kept_program, follow_symlinks=False)
-    guard_package(machine.program)
+    _guard_package(machine.program)
 
 
-def guard_package(program: str) -> None:
+def _guard_package(program: str) -> None:
     """Guard the package that owns this program, if there is one. It can be repeated. Raises Failure and OSError."""
     if package := _debian_package(program):
-        if program not in diverted_paths():
+        if program not in _diverted_paths():
             _divert("--add", program)
         _install_guard(package)
     elif package := _query("rpm", "--query", "--file", "--queryformat=%{NAME}", program):
@@ -71,17 +71,17 @@ def put_program_back(machine: switched.Machine) -> None:
         program.replace(machine.program)
         program.unlink(missing_ok=True)  # renaming does nothing if both names are one file
         switched.sync_directories(program.parent)
-    if machine.program in diverted_paths():
-        end_diversion(machine.program)
+    if machine.program in _diverted_paths():
+        _end_diversion(machine.program)
 
 
-def diverted_paths() -> list[str]:
+def _diverted_paths() -> list[str]:
     """Return the paths that a switch has diverted."""
     words = _query("dpkg-divert", "--list", f"*{DIVERTED_SUFFIX}").split()
     return [word.removesuffix(DIVERTED_SUFFIX) for word in words if word.endswith(DIVERTED_SUFFIX)]
 
 
-def end_diversion(path: str) -> None:
+def _end_diversion(path: str) -> None:
     """Let dpkg manage a path again, and keep the file that is there. Raises Failure and OSError."""
     _divert("--remove", path)
     Path(path + DIVERTED_SUFFIX).unlink(missing_ok=True)

@@ -2,7 +2,6 @@
 
 import json
 import re
-import shlex
 
 import pytest
 
@@ -30,12 +29,10 @@ pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machi
 
 RELEASE_WITH_PLACEHOLDER = "c63935972"
 """The commit of 0.12.0."""
+RELEASE_THAT_MOVES = "253b54b6e"
+"""The commit of 0.13.0."""
 CONFIG = {"server": True, "bootstrap_expect": 1, "retry_join": ["10.77.0.1"], "performance": {"raft_multiplier": 1}}
 DROP_IN = "/etc/systemd/system/consul.service.d/site.conf"
-HOLD_DPKG_LOCK = (
-    "import fcntl, time; lock = open('/var/lib/dpkg/lock-frontend', 'w'); fcntl.lockf(lock, fcntl.LOCK_EX); "
-    "open('/run/locked', 'w'); time.sleep(600)"
-)
 
 
 @pytest.fixture
@@ -62,18 +59,6 @@ def restart_with(machine, settings):
     machine.write(DROP_IN, f"[Service]\n{settings}\n")
     machine.ok("systemctl daemon-reload && systemctl restart consul")
     until_leading(machine)
-
-
-def hold_lock(machine):
-    """Run a job under HashiCorp's `consul lock`, and return a function that says whether it still has its session."""
-    machine.ok("dpkg-deb -x /srv/consul.deb /srv/unpacked")
-    machine.ok("systemd-run --unit=job /srv/unpacked/usr/bin/consul lock -monitor-retry=0 job sleep infinity")
-
-    def holder():
-        return (get(machine, "kv/job/.lock") or [{}])[0].get("Session")
-
-    session = wait_for(holder, "the lock is held")
-    return lambda: holder() == session and machine.run("systemctl is-active job").returncode == 0
 
 
 def test_no_write_is_lost_although_each_step_is_killed(machine):
@@ -169,63 +154,22 @@ def test_package_is_removed_only_by_the_steps_of_the_guide(machine):
     assert running_release(machine) == VERSION and machine.ok("consul kv get color") == "blue"
 
 
-def switch_with_0_12(machine):
-    call("git", "-C", ROOT, "archive", "-o", machine.root / "srv/old.tar", "--prefix=old/", RELEASE_WITH_PLACEHOLDER)
-    machine.ok(f"tar -C /srv -xf /srv/old.tar && sudo /srv/old/scripts/install && {SWITCH}")
-    machine.write("/etc/pyconsul.d/own.hcl", 'node_meta { rack = "one" }')
+def unpack(machine, commit):
+    """Return the path of a checkout of this commit on the machine."""
+    call("git", "-C", ROOT, "archive", "-o", machine.root / "srv/old.tar", f"--prefix={commit}/", commit)
+    machine.ok("tar -C /srv -xf /srv/old.tar")
+    return f"/srv/{commit}"
 
 
-@pytest.mark.parametrize("is_killed", [False, True], ids=["purged", "killed"])
-def test_machine_that_0_12_switched_is_upgraded_and_moved(machine, is_killed):
-    switch_with_0_12(machine)
-    machine.ok("systemctl start dependent" if is_killed else "dpkg --purge consul && systemctl start dependent")
-    machine.run("true" if is_killed else "userdel --force consul")
-    dependent_pid, is_held = main_pid(machine, "dependent"), hold_lock(machine)
-    machine.ok(f"sudo pyconsul upgrade {consul_machines.copy_as_next_release(machine, '99.0.0')}")
-    assert is_held() and "install -from-consul" in machine.run(GO_BACK).stderr
-    if is_killed:
-        machine.ok("systemd-run --unit=update python3 -c " + shlex.quote(HOLD_DPKG_LOCK))
-        wait_for(lambda: machine.run("test -e /run/locked").returncode == 0, "dpkg's lock is held")
-        done = machine.run(SWITCH)
-        assert done.returncode == 1 and "run the command again: `dpkg --install" in done.stderr
-        assert machine.ok("systemctl cat consul").count("consul agent") == 0  # the placeholder is still there
-        machine.ok("systemctl stop update")
-        run_with_kills(machine, "-from-consul")
-    else:
-        machine.ok(SWITCH)
-        assert is_held()
-    assert running_release(machine) == "99.0.0" and main_pid(machine, "dependent") == dependent_pid
-    assert get(machine, "agent/self")["Meta"]["rack"] == "one"
-    machine.ok("! id pyconsul && ! ls -d /etc/pyconsul.d && ! ls -d /etc/systemd/system/pyconsul*")
-    assert machine.ok("find /etc/systemd/system -name pyconsul.service") == ""
-    assert machine.ok("systemctl is-enabled consul") == "enabled"
-    assert machine.ok("dpkg-divert --list '*pyconsul' | wc -l") == "1"
-    machine.ok("sudo pyconsul upgrade -rollback")
-    assert running_release(machine) == "0.12.0" and "v99.0.0" in machine.ok("pyconsul version")
-    machine.ok(GO_BACK)
-    assert running_release(machine) is None and machine.ok("consul kv get color") == "blue"
-
-
-def test_each_boot_during_the_move_from_0_12_starts_one_agent(machine):
-    switch_with_0_12(machine)
-    machine.ok(f"sudo pyconsul upgrade {consul_machines.copy_as_next_release(machine, '99.0.0')}")
-    machine.ok("systemctl add-wants multi-user.target dependent")
-
-    def boot_and_check(step):
-        machine.power_off()
-        machine.boot(until="systemctl is-active multi-user.target || systemctl is-active basic.target")
-        until_leading(machine)
-        started_units = [unit for unit in ("consul", "pyconsul") if has_started_agent(unit)]
-        assert len(started_units) == 1, step
-        assert get(machine, "agent/self")["Meta"]["rack"] == "one", step
-        wait_for(lambda: main_pid(machine, "dependent") != "0", f"the dependent unit runs after {step}")
-
-    def has_started_agent(unit):
-        start = machine.ok(f"systemctl show --value -p ExecStart {unit}")
-        return " agent " in start and "pid=0 " not in start
-
-    steps = run_with_kills(machine, "-from-consul", boot_and_check)
-    assert "os.rename /usr/bin/consul (1)" in steps
-    boot_and_check("the end")
+def test_machine_that_0_12_switched_is_refused_until_0_13_has_moved_it(machine):
+    machine.ok(f"sudo {unpack(machine, RELEASE_WITH_PLACEHOLDER)}/scripts/install && {SWITCH}")
+    machine.ok(f"sudo pyconsul upgrade {unpack(machine, RELEASE_THAT_MOVES)}")
+    source = consul_machines.copy_as_next_release(machine, "99.0.0")
+    state = "ls /opt/pyconsul/releases; pyconsul version; systemctl cat pyconsul; systemctl show -p MainPID pyconsul"
+    before = machine.ok(state)
+    for upgrade in (f"sudo pyconsul upgrade {source}", f"sudo {source}/scripts/install"):
+        done = machine.run(upgrade)
+        assert done.returncode == 1 and "0.13.0 installed, run `sudo pyconsul install -from-consul`" in done.stderr
+        assert machine.ok(state) == before
+    machine.ok(f"{SWITCH} && sudo pyconsul upgrade {source}")
     assert running_release(machine) == "99.0.0" and machine.ok("consul kv get color") == "blue"
-    assert machine.ok("ls /etc/systemd/system/consul.service.d") == "zz-pyconsul.conf"

@@ -175,13 +175,6 @@ def test_switch_cannot_interrupt_the_way_back(machine):
     assert code == 1 and "install -remove" in err
 
 
-@pytest.mark.parametrize("flag", ["-bind=10.0.0.9", "-remove"])
-def test_machine_that_0_12_has_switched_must_be_moved_first(system, flag):
-    systemd.CONSUL_DROP_IN.touch()
-    code, _, err = command("install", flag)
-    assert code == 1 and "install -from-consul" in err and not systemd.UNIT_FILE.exists()
-
-
 def test_advice_names_the_address_if_the_agent_serves_only_https():
     assert "CONSUL_HTTP_ADDR" in access_advice(Options(ports=Ports(http=-1, https=8501)))
     assert "CONSUL_HTTP_ADDR" not in access_advice(Options())

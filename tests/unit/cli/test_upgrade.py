@@ -326,6 +326,25 @@ def test_unit_keeps_the_first_line_that_the_previous_release_looks_for():
     assert systemd.Unit(("/p",), ()).text().startswith(RELEASED_MARKER)
 
 
+@pytest.mark.parametrize(
+    "line",
+    [
+        *("upgrade 3", "upgrade -force 3", "upgrade -rollback", "upgrade -switch-to=RELEASE -wait=2m -force=False"),
+        *("install -bind=10.0.0.8", "install -from-consul", "install -as-consul", "install -remove"),
+    ],
+)
+def test_machine_with_the_layout_of_0_12s_switch_is_refused_before_any_change(system, tmp_path, line):
+    def state():
+        return {path: path.lstat().st_mtime_ns for path in tmp_path.rglob("*")}, len(system.starts), system.state
+
+    assert command("upgrade", "2")[0] == 0
+    systemd.CONSUL_DROP_IN.touch()
+    before = state()
+    code, _, err = command(*line.replace("RELEASE", str(releases.INSTALL_DIR)).split())
+    assert (code, state()) == (1, before)
+    assert "with pyconsul 0.13.0 installed, run `sudo pyconsul install -from-consul` first" in err
+
+
 def test_step_back_before_the_oldest_release_is_refused_even_with_force(system, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 12, 0))
     code, _, err = command("upgrade", "-force", "2")
