@@ -6,7 +6,7 @@ import subprocess
 import pytest
 
 from pyconsul_agent import Agent
-from pyconsul_agent.cli.commands.install_outcome import _join_flags
+from pyconsul_agent.cli.installer.final_report import _join_flags
 from tests.support.processes import ROOT
 from tests.support.programs import program
 

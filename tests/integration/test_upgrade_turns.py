@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli.commands.install_turn import KEY, TTL_S, own_turn
 from pyconsul_agent.cli.failures import Failure
 from pyconsul_agent.cli.http_api import build_api
+from pyconsul_agent.cli.installer.turns import KEY, TTL_S, own_turn
 from tests.support.acl import DEFAULT_DENY, MANAGEMENT
 from tests.support.processes import OURS, ROOT
 from tests.support.waiting import wait_for

@@ -2,8 +2,8 @@
 
 import pytest
 
-from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.installer import systemd
 
 
 def test_wrapped_failure_says_error_once():

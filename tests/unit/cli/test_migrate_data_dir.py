@@ -14,7 +14,7 @@ import msgpack
 import pytest
 
 from pyconsul_agent.cli import switched
-from pyconsul_agent.cli.commands import install_way_back
+from pyconsul_agent.cli.installer import way_back
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.errors import DecodeError, StorageError
 from pyconsul_agent.fsm import snapshot
@@ -33,7 +33,7 @@ from pyconsul_agent.wire.msgpack import encode
 from pyconsul_agent.wire.snapshot import write_archive
 from tests.support.consul_logs import CANDIDATE, chunks_at_fixed_offsets, kv_command, write_bolt_log, write_wal
 from tests.support.memory_net import Recorder
-from tests.unit.cli.systemd_support import command, fake_system
+from tests.unit.cli.installer.systemd_support import command, fake_system
 
 TERM = 3
 BACKENDS = pytest.mark.parametrize("write_log", [write_bolt_log, write_wal], ids=["boltdb", "wal"])
@@ -538,10 +538,10 @@ def test_only_a_state_that_the_cluster_already_has_may_lose_unknown_records():
 def go_back(raft, tmp_path, monkeypatch):
     """Run `install -remove` on a stopped server whose last configuration has these IDs. Its own is `a`."""
     fake_system(tmp_path, monkeypatch)
-    monkeypatch.setattr(install_way_back, "become_directory_owner", lambda _: nullcontext())
+    monkeypatch.setattr(way_back, "become_directory_owner", lambda _: nullcontext())
     monkeypatch.setattr(FileAccess, "grant", lambda *_: None)
-    monkeypatch.setattr(install_way_back, "_require_storable", lambda *_: None)
-    monkeypatch.setattr(install_way_back, "_wait_for_consul", lambda *_: 0)
+    monkeypatch.setattr(way_back, "_require_storable", lambda *_: None)
+    monkeypatch.setattr(way_back, "_wait_for_consul", lambda *_: 0)
     (raft.parent / "node-id").write_text("a")
     (tmp_path / "consul.before-pyconsul").write_text("Consul")
 

@@ -11,18 +11,19 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import recovery_token, systemd
+from pyconsul_agent.cli import recovery_token
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import troubleshoot
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, dial_member, dns_fault, find_faults
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import systemd
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.sync import Agent
 from pyconsul_agent.version import VERSION
 from tests.support.certificates import Authority, ServerFiles
 from tests.unit.cli.commands_support import run_command
 from tests.unit.cli.golden_support import CLOSED
-from tests.unit.cli.systemd_support import fake_system
+from tests.unit.cli.installer.systemd_support import fake_system
 
 WELL = {
     "name": "a", "node_id": "1", "is_server": False, "members": {"a": 1, "s": 1}, "leader": "10.0.0.1:8300",

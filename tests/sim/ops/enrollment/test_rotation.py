@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from pyconsul_agent.app.exit_codes import EXIT_REMOVED
-from pyconsul_agent.cli.systemd import Unit
+from pyconsul_agent.cli.installer.systemd import Unit
 from pyconsul_agent.config.enrolled import stored_identity
 from pyconsul_agent.ops.cluster.enrollment.machine import certificates
 from pyconsul_agent.ops.cluster.enrollment.machine.renewal import Renewal

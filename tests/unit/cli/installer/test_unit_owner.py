@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import consul_unit, unit_owner
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import consul_unit, unit_owner
 
 WRAPPER, CONSUL, INIT = 10, 11, 1
 

@@ -14,11 +14,11 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.capabilities import OLDEST_RELEASE
-from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_switch, install_turn, upgrade
+from pyconsul_agent.cli.commands import upgrade
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import activation, releases, service, systemd, turns
 from tests.support.processes import ROOT
-from tests.unit.cli.systemd_support import command, enroll, fake_system
+from tests.unit.cli.installer.systemd_support import command, enroll, fake_system
 
 RELEASED_MARKER = (
     "# Written by `pyconsul install`, which replaces it. `systemctl edit pyconsul` keeps settings of your own.\n"
@@ -70,7 +70,7 @@ def system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: OLDEST_RELEASE)
     monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)
     monkeypatch.setattr("os.sync", lambda: None)
-    monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
+    monkeypatch.setattr(service, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
     monkeypatch.chdir(tmp_path)
     for version in "234":
         Path(version).touch()
@@ -213,7 +213,7 @@ def test_failed_release_is_reverted_and_rollback_target_kept(system):
 def test_rejected_upgrade_restarts_nothing(system, cause):
     before = systemd.installed_text()
     if cause == "invalid config key":
-        (install.CONFIG_DIR / "wrong.hcl").write_text("no_such_key = 1")
+        (service.CONFIG_DIR / "wrong.hcl").write_text("no_such_key = 1")
     elif cause == "overrides ExecStart":
         system.overriding_program = "/other"
     if cause == "another upgrade":
@@ -255,18 +255,18 @@ def make_servers(health):
     ],
 )
 def test_server_may_stop_if_others_have_quorum(health, may_stop):
-    assert (install_switch.quorum_obstacle(make_servers(health), "n1") is None) == may_stop
+    assert (activation.quorum_obstacle(make_servers(health), "n1") is None) == may_stop
 
 
 def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
     enroll("server")
-    health, requests, turns = ["Lhu"], [], []
+    health, requests, taken_turns = ["Lhu"], [], []
     api = SimpleNamespace(
         reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": make_servers(health[0])}).encode()),
         json=requests.append,
     )
-    monkeypatch.setattr(install_switch, "operator_client", lambda *_: api)
-    monkeypatch.setattr(install_turn, "own_turn", lambda *_: nullcontext(turns.append(health[0])))
+    monkeypatch.setattr(activation, "operator_client", lambda *_: api)
+    monkeypatch.setattr(turns, "own_turn", lambda *_: nullcontext(taken_turns.append(health[0])))
     assert "unhealthy: n3. -force" in command("upgrade", "-wait=0s", "2")[2]
     assert (active(), requests) == ("1", [])
     assert command("upgrade", "-force", "2")[0] == 0
@@ -275,7 +275,7 @@ def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
     assert [request.path.rpartition("/")[2] for request in requests] == ["transfer-leader"]
     for health[0], version in (("hL", "4"), ("nLhh", "2")):
         assert command("upgrade", version)[0] == 0
-    assert turns == ["hLh"]  # none with -force, with two voters, or without a vote
+    assert taken_turns == ["hLh"]  # none with -force, with two voters, or without a vote
 
 
 def test_command_runs_from_checkout_without_dependencies():
@@ -307,7 +307,7 @@ def test_upgrade_uses_a_newer_system_python_if_its_own_lacks_venv(system, monkey
 
 
 def test_install_and_upgrade_only_warn_of_a_missing_secret_file(system, tmp_path, monkeypatch):
-    (install.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
+    (service.CONFIG_DIR / "secrets.hcl").write_text(f'acl {{ tokens {{ agent_file = "{tmp_path}/credential" }} }}')
     for arguments in (("install", "-bind=10.0.0.9"), ("upgrade", "2")):
         code, _, err = command(*arguments)
         assert code == 0

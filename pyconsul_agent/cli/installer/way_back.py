@@ -19,17 +19,26 @@ from pathlib import Path
 from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.api.endpoints.operator import Operator
 from pyconsul_agent.capabilities import parse_version
-from pyconsul_agent.cli import agent_process, consul_package, consul_unit, switched, systemd
-from pyconsul_agent.cli.agent_process import AgentProcess
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import install, install_in_unit, install_switch, migrate
-from pyconsul_agent.cli.commands.install_in_unit import UNCHANGED
-from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, operator_client
+from pyconsul_agent.cli.commands import migrate
 from pyconsul_agent.cli.commands.recover import become_directory_owner, warnings_log
 from pyconsul_agent.cli.commands.troubleshoot import ALIVE
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.installer import (
+    activation,
+    agent_process,
+    consul_package,
+    consul_unit,
+    in_unit,
+    service,
+    systemd,
+)
+from pyconsul_agent.cli.installer.agent_process import AgentProcess
+from pyconsul_agent.cli.installer.final_report import PAUSE_S, operator_client
+from pyconsul_agent.cli.installer.in_unit import UNCHANGED
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConsulError, DecodeError
 from pyconsul_agent.fsm.machine import StateMachine
@@ -67,7 +76,7 @@ def run(context: Context, machine: switched.Machine) -> int:
             f"Would give Consul {machine.program} and {machine.data_dir} back, and start {machine.unit}."
         )
         return 0
-    with fail_on_error(INTERRUPTED, OSError), install.interruptible():
+    with fail_on_error(INTERRUPTED, OSError), service.interruptible():
         if not has_consuls_data:
             machine = _stop_and_prepare(context, machine, agent)
         _start_consul(context, machine)
@@ -86,7 +95,7 @@ def _check(context: Context, machine: switched.Machine, agent: AgentProcess | No
             raise Failure(f"Consul's program is gone: put it at {machine.kept_program}")
         if agent is None:
             return machine
-        options = install_in_unit.read_options(context, agent)
+        options = in_unit.read_options(context, agent)
         _require_valid_for_consul(program, agent)
     machine = dataclasses.replace(machine, node_id=options.node_id, step="switched", servers=())
     if not options.server:
@@ -97,7 +106,7 @@ def _check(context: Context, machine: switched.Machine, agent: AgentProcess | No
         members = api.json(call(LocalAgent.members))
         store = migrate.download_state(api)
     except (APIError, SetupError, DecodeError, OSError) as error:
-        advice = install_in_unit.access_advice(options)
+        advice = in_unit.access_advice(options)
         raise Failure(f"{UNCHANGED}, because the cluster cannot be checked ({error}). {advice}") from None
     _require_storable(context, program, store)
     other_names = {peer["Node"] for peer in peers} - {options.node_name}
@@ -119,7 +128,7 @@ def _check(context: Context, machine: switched.Machine, agent: AgentProcess | No
 
 def _require_cluster_without(context: Context, options: Options) -> None:
     """Raise Failure unless the other voters have all data, and a quorum among themselves."""
-    servers = install_switch.wait_for_spare_quorum(context, options, replaces_consul=True)
+    servers = activation.wait_for_spare_quorum(context, options, replaces_consul=True)
     other_voters = [server for server in servers if server["Voter"] and server["Name"] != options.node_name]
     if sum(server["Healthy"] for server in other_voters) <= len(other_voters) // 2:
         raise Failure(f"{UNCHANGED}, because too few other servers are healthy voters: see `operator autopilot state`")
@@ -143,7 +152,7 @@ def _run_consul(program: Path, *arguments: str, like: AgentProcess | None = None
 
 def _require_valid_for_consul(program: Path, agent: AgentProcess) -> None:
     """Raise Failure unless Consul accepts the configuration. Its `validate` takes no flags, so they become files."""
-    sources = install_in_unit.sources_of(agent)
+    sources = in_unit.sources_of(agent)
     texts = {"lists.json": json.dumps(sources.list_flags), "flags.json": json.dumps(sources.flags)}
     texts |= {f"fragment{number}.hcl": text for number, text in enumerate(sources.fragments)}
     with tempfile.TemporaryDirectory() as folder:
@@ -176,7 +185,7 @@ def _stop_and_prepare(context: Context, machine: switched.Machine, agent: AgentP
     """Stop the agent, and write the Raft directory for Consul. If that fails, the agent starts again."""
     was_wanted = systemd.state(machine.unit).is_wanted or consul_unit.is_held(machine.unit)
     # A client may have a Raft directory from its time as a server.
-    is_client = agent is not None and not install_in_unit.read_options(context, agent).server
+    is_client = agent is not None and not in_unit.read_options(context, agent).server
     try:
         consul_package.release_package()  # it needs the lock of dpkg, which another program may have
         consul_unit.block(machine.unit)
@@ -199,8 +208,8 @@ def _stop_and_prepare(context: Context, machine: switched.Machine, agent: AgentP
 
 def _leave(context: Context, agent: AgentProcess) -> None:
     """Take a server out of its cluster. It will forget its log and its votes, so it must not stay a voter."""
-    options = install_in_unit.read_options(context, agent)
-    install_switch.prepare_server(context, options, replaces_consul=True)
+    options = in_unit.read_options(context, agent)
+    activation.prepare_server(context, options, replaces_consul=True)
     api = dataclasses.replace(operator_client(context, options), timeout_s=LEAVE_TIMEOUT_S)
     with fail_on_error(f"{UNCHANGED}, because the server cannot leave", APIError):
         api.body(call(LocalAgent.leave))
@@ -264,18 +273,18 @@ def _replay(store: Store, log: LogCopy) -> StateMachine:
 def _start_consul(context: Context, machine: switched.Machine) -> None:
     if machine.step == "returning" and (set_aside := Return(machine.data_dir).finish()):
         context.print_line(f"pyconsul's files, with the cluster's secrets, are kept in {set_aside}.")
-    install_in_unit.restore_program(machine)
-    if install.DATA_DIR.is_symlink() and install.DATA_DIR.resolve() == Path(machine.data_dir):
-        install.DATA_DIR.unlink()  # a later `install` must not use Consul's data
+    in_unit.restore_program(machine)
+    if service.DATA_DIR.is_symlink() and service.DATA_DIR.resolve() == Path(machine.data_dir):
+        service.DATA_DIR.unlink()  # a later `install` must not use Consul's data
     consul_unit.start(machine.unit)
     switched.RECORD_FILE.unlink()
 
 
 def _wait_for_consul(context: Context, machine: switched.Machine) -> int:
     """Wait until Consul has a leader, and a server that has left is a voter again. Raises Failure."""
-    deadline = time.monotonic() + install.wait_s(context)
-    consul = consul_unit.wait_for_agent(machine.unit, install.wait_s(context))
-    options = install_in_unit.read_options(context, consul)
+    deadline = time.monotonic() + service.wait_s(context)
+    consul = consul_unit.wait_for_agent(machine.unit, service.wait_s(context))
+    options = in_unit.read_options(context, consul)
     api = operator_client(context, options)
     while problem := _find_problem(api, options):
         if time.monotonic() >= deadline or systemd.state(machine.unit).has_ended:

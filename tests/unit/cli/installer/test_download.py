@@ -11,11 +11,21 @@ from types import SimpleNamespace
 
 import pytest
 
-from pyconsul_agent.cli import agent_process, consul_unit, download_copy, releases, switched, systemd
-from pyconsul_agent.cli.commands import install, install_as_consul, install_in_unit, upgrade
+from pyconsul_agent.cli import switched
+from pyconsul_agent.cli.commands import upgrade
+from pyconsul_agent.cli.installer import (
+    agent_process,
+    as_consul,
+    consul_unit,
+    download_copy,
+    in_unit,
+    releases,
+    service,
+    systemd,
+)
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.download import BUILD_FILE, REFUSED_PACKAGE_FILE
-from tests.unit.cli.systemd_support import command, fake_system
+from tests.unit.cli.installer.systemd_support import command, fake_system
 
 SITE = "lib/python3.15/site-packages"
 
@@ -58,8 +68,8 @@ def system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "_run", lambda words, *_: fake.pip_commands.append(words))
     monkeypatch.setattr(releases, "release_of", lambda *_: (99, 0, 0))
     monkeypatch.setattr(upgrade, "is_older_release", lambda _: True)  # so that this process moves the service
-    monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.linked_environment()))
-    monkeypatch.setattr(install_in_unit, "own_release", releases.linked_environment)
+    monkeypatch.setattr(service, "own_program", lambda: releases.release_program(releases.linked_environment()))
+    monkeypatch.setattr(in_unit, "own_release", releases.linked_environment)
     monkeypatch.setattr("os.sync", lambda: None)
     fake.run_from(make_download(releases.PACKAGE_DIR, "1"))
     return fake
@@ -193,13 +203,13 @@ def test_only_python_checks_of_a_download_use_pythonpath(tmp_path, monkeypatch, 
 def machine(installed, tmp_path, monkeypatch):
     """The record that `-as-consul` would write."""
     record = switched.Machine(
-        **vars(install_as_consul.MACHINE) | {"program": f"{tmp_path}/consul", "data_dir": f"{tmp_path}/data"}
+        **vars(as_consul.MACHINE) | {"program": f"{tmp_path}/consul", "data_dir": f"{tmp_path}/data"}
     )
-    monkeypatch.setattr(install_as_consul, "MACHINE", record)
-    monkeypatch.setattr(install_as_consul, "UNIT_FILE", tmp_path / "consul.service")
-    monkeypatch.setattr(install_as_consul, "CONFIG_DIR", tmp_path / "consul.d")
-    monkeypatch.setattr(install_as_consul, "DEFAULTS_FILE", tmp_path / "defaults.hcl")
-    monkeypatch.setattr(install_as_consul, "OTHER_PROGRAM", tmp_path / "local/consul")
+    monkeypatch.setattr(as_consul, "MACHINE", record)
+    monkeypatch.setattr(as_consul, "UNIT_FILE", tmp_path / "consul.service")
+    monkeypatch.setattr(as_consul, "CONFIG_DIR", tmp_path / "consul.d")
+    monkeypatch.setattr(as_consul, "DEFAULTS_FILE", tmp_path / "defaults.hcl")
+    monkeypatch.setattr(as_consul, "OTHER_PROGRAM", tmp_path / "local/consul")
     monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_uid=os.getuid(), pw_gid=os.getgid()))
     return record
 
@@ -211,7 +221,7 @@ def test_provided_unit_starts_nothing_and_its_removal_keeps_the_data(installed, 
     assert list((tmp_path / "consul.d").iterdir()) == []  # a file there would override a role's
     (tmp_path / "consul.d/consul.hcl").touch()
     assert command("install", "-remove")[0] == 0
-    assert not any(map(os.path.lexists, (machine.program, install_as_consul.UNIT_FILE, switched.RECORD_FILE)))
+    assert not any(map(os.path.lexists, (machine.program, as_consul.UNIT_FILE, switched.RECORD_FILE)))
     assert (tmp_path / "consul.d/consul.hcl").exists() and (tmp_path / "data").is_dir()
 
 

@@ -21,9 +21,9 @@ from pyconsul_agent.capabilities import (
     Release,
     parse_version,
 )
-from pyconsul_agent.cli import download_copy
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.lock_file import UNPINNED_ADVICE, describe_departures
+from pyconsul_agent.cli.installer import download_copy
+from pyconsul_agent.cli.installer.lock_file import UNPINNED_ADVICE, describe_departures
 from pyconsul_agent.env.download import REFUSED_PACKAGE_FILE, is_download
 from pyconsul_agent.env.machine_cas import BUNDLES
 

@@ -17,15 +17,15 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from pyconsul_agent.cli import releases, systemd, unit_order
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.commands import agent
-from pyconsul_agent.cli.commands.install_containers import docker_group
-from pyconsul_agent.cli.commands.install_outcome import PAUSE_S, diagnose_service, report
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, fail_on_error, fail_on_os_error
 from pyconsul_agent.cli.flags import Value
-from pyconsul_agent.cli.systemd import NAME, UNIT, run_program
+from pyconsul_agent.cli.installer import releases, systemd, unit_order
+from pyconsul_agent.cli.installer.containers import docker_group
+from pyconsul_agent.cli.installer.final_report import PAUSE_S, diagnose_service, report
+from pyconsul_agent.cli.installer.systemd import NAME, UNIT, run_program
 from pyconsul_agent.config.enrolled import TOKEN_FILE_BYTES_MAX
 from pyconsul_agent.config.inline_secrets import keys_with_secrets
 from pyconsul_agent.config.options import IDENTITY_FILE, Options

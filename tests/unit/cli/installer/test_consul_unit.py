@@ -9,12 +9,13 @@ from unittest.mock import patch
 
 import pytest
 
-from pyconsul_agent.cli import agent_process, consul_package, consul_unit, releases, switched, systemd
-from pyconsul_agent.cli.commands.install_in_unit import access_advice
-from pyconsul_agent.cli.commands.install_switch import missing_voters_obstacle
+from pyconsul_agent.cli import switched
+from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, releases, systemd
+from pyconsul_agent.cli.installer.activation import missing_voters_obstacle
+from pyconsul_agent.cli.installer.in_unit import access_advice
 from pyconsul_agent.config.options import Options, Ports
 from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
-from tests.unit.cli.systemd_support import command, fake_system
+from tests.unit.cli.installer.systemd_support import command, fake_system
 
 STATUS = "Uid:\t99\t99\nGid:\t2\t2\nGroups:\t2 44\nCapEff:\t{:016x}\nCapAmb:\t{:016x}\n"
 PYTHON = "/usr/bin/python3.15"

@@ -15,9 +15,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from pyconsul_agent.app.exit_codes import PLANNED_RESTARTS_ENV_VAR
-from pyconsul_agent.cli import agent_process, switched, systemd
-from pyconsul_agent.cli.agent_process import AgentProcess
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import agent_process, systemd
+from pyconsul_agent.cli.installer.agent_process import AgentProcess
 
 POLL_S = 0.02
 EXIT_TIMEOUT_S = 30.0

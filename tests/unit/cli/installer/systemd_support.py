@@ -6,13 +6,18 @@ import pwd
 import stat
 from types import SimpleNamespace
 
-from pyconsul_agent.cli import agent_process, consul_unit, releases, switched, systemd, unit_order
-from pyconsul_agent.cli.commands import (
-    install,
-    install_command,  # noqa: F401 - its help text must get the real paths, before a test replaces them
-    install_outcome,
-)
+from pyconsul_agent.cli import switched
+from pyconsul_agent.cli.commands import install_command  # noqa: F401 - its help text must get the real paths, before a test replaces them
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
+from pyconsul_agent.cli.installer import (
+    agent_process,
+    consul_unit,
+    final_report,
+    releases,
+    service,
+    systemd,
+    unit_order,
+)
 from pyconsul_agent.cli.main import main
 from pyconsul_agent.structs.enrollment import Authority, Grant, Identity, Trust
 from pyconsul_agent.wire.enrollment import encode_identity
@@ -37,7 +42,7 @@ class System:
         elif verb == "restart":
             self.state = self.after_start
             files = {path.name: (path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in first_start_files()}
-            self.starts.append((install.DROP_IN.read_text() if install.DROP_IN.exists() else "", files))
+            self.starts.append((service.DROP_IN.read_text() if service.DROP_IN.exists() else "", files))
         elif "--property=ExecStart" in args:
             return f"{{ path={self.overriding_program or systemd.installed_unit().program[0]} ; }}"
         elif "--property=Id,LoadState,After" in args:
@@ -54,14 +59,14 @@ class System:
 
 
 def first_start_files():
-    return list(install.FIRST_START_DIR.glob("*"))
+    return list(service.FIRST_START_DIR.glob("*"))
 
 
 def fake_system(tmp_path, monkeypatch):
     """Move every path of the commands below `tmp_path`, and replace every call of the system."""
     system = System()
     paths = {
-        install: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
+        service: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
         systemd: ("UNIT_FILE", "CONSUL_DROP_IN"),
         switched: ("RECORD_FILE", "LAUNCHER"),
         consul_unit: ("NEEDRESTART_FILE",),
@@ -77,12 +82,12 @@ def fake_system(tmp_path, monkeypatch):
     monkeypatch.setattr(releases, "OPTIONAL_COMMAND_LINKS", (tmp_path / "pyconsul",))
     monkeypatch.setattr(unit_order, "OTHER_UNIT_DIRS", (tmp_path,))
     monkeypatch.setattr(systemd, "SYSTEMD_RUN_DIR", tmp_path)
-    monkeypatch.setattr(install, "run_program", system)
+    monkeypatch.setattr(service, "run_program", system)
     monkeypatch.setattr(systemd, "run_program", system)
-    monkeypatch.setattr(install, "diagnose_service", lambda *_: system.outcome)
-    monkeypatch.setattr(install, "own_program", lambda: [PROGRAM])
-    monkeypatch.setattr(install, "_is_run_by_user", lambda _: True)
-    monkeypatch.setattr(install_outcome, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
+    monkeypatch.setattr(service, "diagnose_service", lambda *_: system.outcome)
+    monkeypatch.setattr(service, "own_program", lambda: [PROGRAM])
+    monkeypatch.setattr(service, "_is_run_by_user", lambda _: True)
+    monkeypatch.setattr(final_report, "_join_token", lambda context, options, role: f"PYC1-{role}-x")
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setattr(os, "kill", lambda pid, number: system.signals.append(number))
     monkeypatch.setattr(pwd, "getpwnam", lambda _: SimpleNamespace(pw_gid=os.getgid()))
@@ -92,8 +97,8 @@ def fake_system(tmp_path, monkeypatch):
 def enroll(role):
     """Give the data directory the enrollment of a machine n1."""
     trust = Trust(datacenter="dc1", domain="consul", authorities=(Authority(),), gossip_keys=("00" * 32,))
-    install.DATA_DIR.mkdir(exist_ok=True)
-    (install.DATA_DIR / "enrollment.json").write_bytes(
+    service.DATA_DIR.mkdir(exist_ok=True)
+    (service.DATA_DIR / "enrollment.json").write_bytes(
         encode_identity(Identity(name="n1", grant=Grant(role=role, trust=trust)))[0]
     )
 

@@ -12,9 +12,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pyconsul_agent.cli import agent_process, consul_unit
-from pyconsul_agent.cli.agent_process import AgentProcess
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import agent_process, consul_unit
+from pyconsul_agent.cli.installer.agent_process import AgentProcess
 
 BOOT_SCRIPT_UNIT = "rc-local.service"
 SCRIPT_BYTES_MAX = 1 << 20

@@ -15,14 +15,15 @@ from typing import Any
 from pyconsul_agent.api.endpoints.operator import Operator
 from pyconsul_agent.app.preflight import check_options
 from pyconsul_agent.capabilities import OLDEST_RELEASE, parse_version
-from pyconsul_agent.cli import agent_process, consul_unit, releases, switched, systemd
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import agent, install, install_in_unit, install_turn
-from pyconsul_agent.cli.commands.install_outcome import operator_client, report
+from pyconsul_agent.cli.commands import agent
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import UsageError, parse
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.installer import agent_process, consul_unit, in_unit, releases, service, systemd, turns
+from pyconsul_agent.cli.installer.final_report import operator_client, report
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError
 
@@ -50,7 +51,7 @@ def _switch_unit(
     context: Context, old_unit: systemd.Unit, program: Sequence[str], environ: Mapping[str, str], turn: ExitStack
 ) -> int:
     options = _load_options(context, old_unit.flags)
-    install.require_runnable(program)
+    service.require_runnable(program)
     unit = dataclasses.replace(old_unit, program=tuple(program))
     _require_compatible_releases(old_unit.program, program, environ, systemd.UNIT)
     if options.server and systemd.state().is_running:
@@ -61,8 +62,8 @@ def _switch_unit(
     if not context.on("rollback"):
         _save_previous_program(context, releases.rollback_target(old_unit.program, program))
     try:
-        with install.interruptible():
-            outcome = install.replace_unit(context, options, unit)
+        with service.interruptible():
+            outcome = service.replace_unit(context, options, unit)
     except Failure as failure:
         raise Failure(f"{failure}\nThe service stays on {releases.version_of(old_unit.program)}.") from None
     finally:
@@ -98,8 +99,8 @@ def _switch_launcher(
     is_ours = machine.had_consul or (process.is_ours if process else not systemd.UNIT_FILE.exists())
     is_managed = is_ours and systemd.SYSTEMD_RUN_DIR.is_dir()  # there is no systemd while an image is built
     if process and is_managed:
-        with fail_on_error(install_in_unit.UNCHANGED, Failure):
-            options = install_in_unit.read_options(context, process)
+        with fail_on_error(in_unit.UNCHANGED, Failure):
+            options = in_unit.read_options(context, process)
         if options.server:
             _take_turn(context, options, turn)
     is_wanted = is_managed and (systemd.state(unit).is_wanted or consul_unit.is_held(unit))  # held by a killed upgrade
@@ -116,9 +117,9 @@ def _switch_launcher(
     if not context.on("rollback"):
         _save_previous_program(context, releases.rollback_target(old_program, program))
     try:
-        with install.interruptible():
+        with service.interruptible():
             move_to(release)
-            result = install_in_unit.start_agent(context, unit) if is_wanted else None
+            result = in_unit.start_agent(context, unit) if is_wanted else None
     except (Failure, OSError) as failure:
         move_to(old_release)
         raise Failure(f"{failure}\nThe service stays on {releases.version_of(old_program)}.") from None
@@ -156,7 +157,7 @@ def _load_options(context: Context, flags: Sequence[str]) -> Options:
     """Return the service's options as this release reads them. Raises Failure."""
     with fail_on_error("Error: nothing was changed, because the configuration is not valid", ConfigError, UsageError):
         flag_values, _ = parse(agent.FLAGS, flags)
-        options = install.service_options(context, agent.sources_from_flags(flag_values, {}))
+        options = service.service_options(context, agent.sources_from_flags(flag_values, {}))
         check_options(options, {})
     return options
 
@@ -185,7 +186,7 @@ def _take_turn(context: Context, options: Options, turn: ExitStack) -> None:
         voters = [row["Name"] for row in wait_for_spare_quorum(context, options, replaces_consul=False) if row["Voter"]]
         if len(voters) >= REDUNDANT_VOTERS_MIN and options.node_name in voters:
             connect = partial(operator_client, context, options)
-            turn.enter_context(install_turn.own_turn(context, connect, options.node_name, install.wait_s(context)))
+            turn.enter_context(turns.own_turn(context, connect, options.node_name, service.wait_s(context)))
     prepare_server(context, options)
 
 
@@ -221,7 +222,7 @@ def wait_for_spare_quorum(context: Context, options: Options, *, replaces_consul
     """
     api = operator_client(context, options)
     patient_until = time.monotonic() + (NEW_REPORTS_S if replaces_consul else 0.0)
-    deadline = max(time.monotonic() + install.wait_s(context), patient_until)
+    deadline = max(time.monotonic() + service.wait_s(context), patient_until)
     first_reports: dict[str, tuple[str, int]] = {}
     has_printed_notice = False
     while True:

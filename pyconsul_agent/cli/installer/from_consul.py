@@ -14,22 +14,27 @@ from pyconsul_agent.agent.services.persist import STATUSES_FILE, encode_statuses
 from pyconsul_agent.api.endpoints.agent import LocalAgent
 from pyconsul_agent.app.unsupported import ignored_option_warnings
 from pyconsul_agent.capabilities import parse_version
-from pyconsul_agent.cli import agent_process, consul_package, consul_unit, releases, switched, systemd, unit_owner
-from pyconsul_agent.cli.agent_process import AgentProcess
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import (
-    install,
-    install_as_consul,
-    install_in_unit,
-    install_switch,
-    migrate,
-    migrate_data_dir,
-)
-from pyconsul_agent.cli.commands.install_in_unit import UNCHANGED
-from pyconsul_agent.cli.commands.install_outcome import operator_client, report
+from pyconsul_agent.cli.commands import migrate, migrate_data_dir
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import API, APIError, call
+from pyconsul_agent.cli.installer import (
+    activation,
+    agent_process,
+    as_consul,
+    consul_package,
+    consul_unit,
+    in_unit,
+    releases,
+    service,
+    systemd,
+    unit_owner,
+)
+from pyconsul_agent.cli.installer.agent_process import AgentProcess
+from pyconsul_agent.cli.installer.final_report import operator_client, report
+from pyconsul_agent.cli.installer.in_unit import UNCHANGED
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import SKIPPED_FILE_MESSAGE
 from pyconsul_agent.env.durable import atomic_file
@@ -84,11 +89,11 @@ def run(context: Context, machine: switched.Machine | None) -> int:
     try:
         with fail_on_error("Error: Consul keeps running, because the switch cannot be prepared", OSError):
             if (record := switched.read()) and not record.had_consul:  # Consul was installed after our package
-                install_as_consul.delete_files()
+                as_consul.delete_files()
             switched.save(machine)
             consul_package.keep_program(machine)
         if switch.options.server:  # as late as possible, so that the evidence is fresh
-            install_switch.prepare_server(context, switch.options, replaces_consul=True)
+            activation.prepare_server(context, switch.options, replaces_consul=True)
     except Failure, KeyboardInterrupt:
         _undo(machine)
         raise
@@ -104,32 +109,32 @@ def _check(context: Context, consul: AgentProcess | None) -> Switch:
     with fail_on_error(UNCHANGED, Failure, OSError):
         if systemd.installed_unit():
             raise Failure(f"this machine already has {systemd.UNIT_FILE}: run `pyconsul install -remove` first")
-        release = install_in_unit.own_release()
+        release = in_unit.own_release()
         consul = consul or _find_consul()
         is_main_process = systemd.state(consul.unit).pid == consul.pid
         if not is_main_process:
             unit_owner.require_own_unit(consul)
         program = _find_program(consul)
-        options = install_in_unit.read_options(context, consul)
+        options = in_unit.read_options(context, consul)
         _require_usable_data_dir(consul, options)
         settings, restart_problem = consul_unit.plan_restarts(consul.unit, is_main_process=is_main_process)
-        socket_problem = install_in_unit.try_unit(consul, release)
+        socket_problem = in_unit.try_unit(consul, release)
         if options.server and Conversion(options.data_dir).close_to_readers():  # the check causes a snapshot
             context.print_line(f"Other users can no longer read {options.data_dir}/raft, which has the secrets.")
-    install_in_unit.print_restart_notice(context, consul.unit, restart_problem or socket_problem)
+    in_unit.print_restart_notice(context, consul.unit, restart_problem or socket_problem)
     if consul.has_file_capability:
-        settings.append(install_in_unit.CAPABILITY_SETTING)
+        settings.append(in_unit.CAPABILITY_SETTING)
     try:
         api = operator_client(context, options)
         if not consul.is_ours and _is_old_consul(context, api, consul.unit):
-            settings.append(install_in_unit.OLD_VERSION_SETTING)
+            settings.append(in_unit.OLD_VERSION_SETTING)
         problem = _list_incompatibilities(context, api, options)
     except (APIError, SetupError, DecodeError, OSError) as error:
-        problem = f"nothing can be checked ({error}). {install_in_unit.access_advice(options)}"
+        problem = f"nothing can be checked ({error}). {in_unit.access_advice(options)}"
     if problem and not context.on("force"):
         raise Failure(f"{UNCHANGED}, because {problem}. -force switches this machine anyway")
     if options.server:
-        install_switch.wait_for_spare_quorum(context, options, replaces_consul=True)
+        activation.wait_for_spare_quorum(context, options, replaces_consul=True)
     machine = switched.Machine(
         unit=consul.unit, program=program, data_dir=options.data_dir, settings=tuple(settings), node_id=options.node_id
     )
@@ -163,7 +168,7 @@ def _find_program(consul: AgentProcess) -> str:
 
     An operator may have made the unit run pyconsul. Once that is undone, the unit's next command names the program.
     """
-    program = install_in_unit.next_program(consul.unit) if consul.is_ours else consul.program
+    program = in_unit.next_program(consul.unit) if consul.is_ours else consul.program
     real_path = Path(program).resolve()
     if not real_path.is_file() or real_path.name == systemd.NAME or real_path.is_relative_to(releases.INSTALL_DIR):
         raise Failure(
@@ -231,14 +236,14 @@ def _save_check_statuses(context: Context, switch: Switch) -> None:
 def _replace_consul(context: Context, machine: switched.Machine, *, is_running: bool) -> int:
     """Stop Consul, convert its data, and start the agent, unless that `is_running` already. Raises Failure."""
     try:
-        with fail_on_error(INTERRUPTED, OSError), install.interruptible():
+        with fail_on_error(INTERRUPTED, OSError), service.interruptible():
             consul_package.keep_program(machine)
             if not is_running:
                 _stop_and_convert(context, machine)
-            install_in_unit.replace_program(machine, switched.launched_release() or install_in_unit.own_release())
+            in_unit.replace_program(machine, switched.launched_release() or in_unit.own_release())
             if not is_running:
                 consul_unit.end(machine.unit)  # a unit that wants Consul may have started it again
-            options, outcome = install_in_unit.start_agent(context, machine.unit)
+            options, outcome = in_unit.start_agent(context, machine.unit)
     except Failure as failure:
         if switched.read() is None:  # Consul is starting again
             raise
@@ -276,5 +281,5 @@ def _stop_and_convert(context: Context, machine: switched.Machine) -> None:
 
 def _undo(machine: switched.Machine) -> None:
     with fail_on_error("Error: the switch cannot be undone; fix this, and run `pyconsul install -remove`", OSError):
-        install_in_unit.restore_program(machine)
+        in_unit.restore_program(machine)
         switched.RECORD_FILE.unlink(missing_ok=True)

@@ -10,7 +10,7 @@ import dataclasses
 import os
 from pathlib import Path
 
-from pyconsul_agent.cli import systemd
+from pyconsul_agent.cli.installer import systemd
 
 OTHER_UNIT_DIRS = (
     "/run/systemd/system",

@@ -7,8 +7,8 @@ import stat
 from pathlib import Path
 
 from pyconsul_agent.agent.token_file import load_tokens
-from pyconsul_agent.cli import systemd
 from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.installer import systemd
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.env.base import Files
 from pyconsul_agent.errors import ConfigError

@@ -9,13 +9,14 @@ from contextlib import chdir, suppress
 from pathlib import Path
 
 from pyconsul_agent.app.preflight import check_options
-from pyconsul_agent.cli import agent_process, consul_package, consul_unit, releases, switched
-from pyconsul_agent.cli.agent_process import AgentProcess
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import agent, install, install_trial
+from pyconsul_agent.cli.commands import agent
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import UsageError, parse
+from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, releases, service, trial
+from pyconsul_agent.cli.installer.agent_process import AgentProcess
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
 from pyconsul_agent.env.download import python_option
@@ -42,7 +43,7 @@ def read_options(context: Context, process: AgentProcess) -> Options:
         fail_on_error("the agent would not start with this configuration", ConfigError, UsageError),
         chdir(process.working_dir),
     ):
-        options = install.service_options(context, sources_of(process))
+        options = service.service_options(context, sources_of(process))
         check_options(options, process.environ)
         return record.replace(options, data_dir=options.data_dir and os.path.realpath(options.data_dir))
 
@@ -83,9 +84,9 @@ def try_unit(process: AgentProcess, release: Path) -> str:
         raise Failure(f"{unit} is {state}, and its settings can be tried only while it is active")
     releases.make_readable(release)
     identity = map(str, (process.pid, process.working_dir, process.uid, process.gid, *process.groups))
-    command = [str(release / "bin/python"), python_option(release), "-m", install_trial.__name__, *identity]
+    command = [str(release / "bin/python"), python_option(release), "-m", trial.__name__, *identity]
     exit_code, cause = consul_unit.run_inside(unit, command, release / "pyvenv.cfg")
-    if exit_code == install_trial.EXIT_NO_UNIX_SOCKETS:
+    if exit_code == trial.EXIT_NO_UNIX_SOCKETS:
         return "its RestrictAddressFamilies lacks AF_UNIX"
     if exit_code:
         raise Failure(f"the agent cannot run with the settings of {unit}: {cause}. See `systemctl cat {unit}`")
@@ -128,9 +129,9 @@ def remove_additions(machine: switched.Machine) -> None:
 def start_agent(context: Context, unit: str) -> tuple[Options, Outcome]:
     """Start the unit unless its agent runs, and wait until that is healthy. Raises Failure and OSError."""
     consul_unit.start(unit)
-    process = consul_unit.wait_for_agent(unit, install.wait_s(context))
+    process = consul_unit.wait_for_agent(unit, service.wait_s(context))
     if not process.is_ours:
         raise Failure(f"Error: {unit} has started {process.program}, which is not pyconsul: see `systemctl cat {unit}`")
     with fail_on_error("Error", Failure):
         options = read_options(context, process)
-    return options, install.wait_until_healthy(context, options, None, unit)
+    return options, service.wait_until_healthy(context, options, None, unit)

@@ -12,10 +12,10 @@ import shutil
 from pathlib import Path
 
 from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR
-from pyconsul_agent.cli import agent_process, consul_unit, releases, switched, systemd, unit_order
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
-from pyconsul_agent.cli.commands import install_in_unit
 from pyconsul_agent.cli.failures import Failure, fail_on_error
+from pyconsul_agent.cli.installer import agent_process, consul_unit, in_unit, releases, systemd, unit_order
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
 
 USER = "consul"
@@ -30,7 +30,7 @@ MACHINE = switched.Machine(
     data_dir="/opt/consul",
     # The drop-in also applies to a unit that a role writes later, which may have a wrapper. So it changes neither the
     # signals nor the processes that get them.
-    settings=(consul_unit.KEEP_SOCKETS_SETTING, install_in_unit.CAPABILITY_SETTING),
+    settings=(consul_unit.KEEP_SOCKETS_SETTING, in_unit.CAPABILITY_SETTING),
     had_consul=False,
 )
 UNIT_MARKER = "# Written by `pyconsul install -as-consul`. A unit in /etc/systemd/system replaces it.\n"
@@ -61,8 +61,8 @@ def run(context: Context, machine: switched.Machine | None) -> int:
     """Set the machine up. It can be repeated. Raises Failure and OSError."""
     if systemd.UNIT_FILE.exists() or (machine and machine.had_consul):
         raise Failure("Error: this machine already has a pyconsul service")
-    with fail_on_error(install_in_unit.UNCHANGED, Failure):
-        release = switched.launched_release() or install_in_unit.own_release()
+    with fail_on_error(in_unit.UNCHANGED, Failure):
+        release = switched.launched_release() or in_unit.own_release()
     if machine is None and _has_consul():
         raise Failure("This machine has Consul, which was left alone. To switch: sudo pyconsul install -from-consul")
     if context.on("dry-run"):
@@ -73,7 +73,7 @@ def run(context: Context, machine: switched.Machine | None) -> int:
     if not os.path.lexists(UNIT_FILE):
         switched.write_file(DEFAULTS_FILE, f'data_dir = "{MACHINE.data_dir}"\n')
         switched.write_file(UNIT_FILE, _unit_text())
-    install_in_unit.replace_program(MACHINE, release)
+    in_unit.replace_program(MACHINE, release)
     _reload()
     context.print_line(f"{MACHINE.unit} can run the agent: configure it in {CONFIG_DIR}, and enable and start it.")
     return 0
@@ -167,7 +167,7 @@ def delete_files() -> None:
     DEFAULTS_FILE.unlink(missing_ok=True)
     if switched.is_launcher(Path(MACHINE.program)):
         os.unlink(MACHINE.program)
-    install_in_unit.remove_additions(MACHINE)
+    in_unit.remove_additions(MACHINE)
     _reload()
     switched.RECORD_FILE.unlink()
 

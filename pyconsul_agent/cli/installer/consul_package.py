@@ -12,8 +12,9 @@ import shutil
 import tempfile
 from pathlib import Path
 
-from pyconsul_agent.cli import switched, systemd
+from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.failures import Failure
+from pyconsul_agent.cli.installer import systemd
 
 DIVERTED_SUFFIX = ".dpkg-pyconsul"
 GUARD = "pyconsul-keeps-consul"

@@ -7,14 +7,20 @@ from contextlib import suppress
 
 import pytest
 
-from pyconsul_agent.cli import releases, systemd
-from pyconsul_agent.cli.commands import install, install_containers
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
+from pyconsul_agent.cli.installer import containers, releases, service, systemd
 from pyconsul_agent.primitives.record import replace
 from pyconsul_agent.wire.join_token import JoinToken
 from tests.support.platforms import needs_proc
 from tests.support.processes import ROOT
-from tests.unit.cli.systemd_support import OBSERVATIONS, PROGRAM, command, enroll, fake_system, first_start_files
+from tests.unit.cli.installer.systemd_support import (
+    OBSERVATIONS,
+    PROGRAM,
+    command,
+    enroll,
+    fake_system,
+    first_start_files,
+)
 
 TOKEN = JoinToken("client", "ab" * 32, bytes(24)).text()
 JOIN = ("-retry-join=10.0.0.1", f"-join-token={TOKEN}")
@@ -39,7 +45,7 @@ def refusal(*words, **kwargs):
 def test_example_unit_matches_generated_unit():
     example = (ROOT / "examples/systemd/pyconsul.service").read_text()
     text = systemd.Unit(
-        ("/usr/bin/pyconsul",), (f"-config-dir={install.CONFIG_DIR}", f"-data-dir={install.DATA_DIR}")
+        ("/usr/bin/pyconsul",), (f"-config-dir={service.CONFIG_DIR}", f"-data-dir={service.DATA_DIR}")
     ).text()
     assert example[example.index("[Unit]") :] == text.removeprefix(systemd.GENERATED_MARKER)
 
@@ -69,7 +75,7 @@ def test_first_server_prints_join_commands(system):
         f"  a server:  echo PYC1-server-x | sudo pyconsul install {flags}",
         f"  a client:  echo PYC1-client-x | sudo pyconsul install {flags}",
         "The first command adds 2 servers. For each further one, run `sudo pyconsul cluster token -server -uses 1`.",
-        f"Keep a copy of {install.DATA_DIR}/backup.key: you need it to restore backups.",
+        f"Keep a copy of {service.DATA_DIR}/backup.key: you need it to restore backups.",
     ]
     assert " -init\n" in system.starts[0][0]
     assert " -init" not in systemd.UNIT_FILE.read_text()
@@ -83,22 +89,22 @@ def test_join_token_is_passed_in_temporary_file(system, tmp_path, way):
     assert result == (0, "n1 is running as a client of dc1, a cluster of 1.\n", "")
     ((drop_in, files),) = system.starts
     assert files == {"join-token": (TOKEN, 0o640)}
-    assert f"-join-token-file={install.FIRST_START_DIR}/join-token" in drop_in
+    assert f"-join-token-file={service.FIRST_START_DIR}/join-token" in drop_in
     assert TOKEN not in drop_in
     assert "join-token" not in systemd.UNIT_FILE.read_text()
-    assert f"AssertPathExists={install.DATA_DIR}/enrollment.json" in systemd.UNIT_FILE.read_text()
-    assert not install.FIRST_START_DIR.exists() and not install.DROP_IN.exists()
+    assert f"AssertPathExists={service.DATA_DIR}/enrollment.json" in systemd.UNIT_FILE.read_text()
+    assert not service.FIRST_START_DIR.exists() and not service.DROP_IN.exists()
 
 
-@pytest.mark.parametrize("flag", install.FIRST_START_FILE_FLAGS)
+@pytest.mark.parametrize("flag", service.FIRST_START_FILE_FLAGS)
 def test_first_start_file_is_passed_as_copy(system, tmp_path, flag):
     (tmp_path / "mine").write_text("content")
-    words = list(install._first_start_flags({flag: str(tmp_path / "mine")}, ""))
-    assert words == [f"-{flag}={install.FIRST_START_DIR}/{flag}.mine"]
+    words = list(service._first_start_flags({flag: str(tmp_path / "mine")}, ""))
+    assert words == [f"-{flag}={service.FIRST_START_DIR}/{flag}.mine"]
     assert [(path.read_text(), stat.S_IMODE(path.stat().st_mode)) for path in first_start_files()] == [
         ("content", 0o640)
     ]
-    assert list(install.permanent_flags({flag: "mine"})) == []
+    assert list(service.permanent_flags({flag: "mine"})) == []
 
 
 def test_reinstall_restarts_only_on_changed_flags(system):
@@ -131,7 +137,7 @@ def test_rejected_token_shows_agent_error_and_cleans_up(system):
     system.after_start, system.log = "activating auto-restart", "[WARN] a warning\n==> cannot enroll: it has expired\n"
     assert refusal(*JOIN) == "Error: cannot enroll: it has expired\n"
     assert system.state == "inactive dead"
-    assert not any(path.exists() for path in (systemd.UNIT_FILE, install.DROP_IN, install.FIRST_START_DIR))
+    assert not any(path.exists() for path in (systemd.UNIT_FILE, service.DROP_IN, service.FIRST_START_DIR))
 
 
 def test_unready_agent_restores_previous_unit(system):
@@ -160,7 +166,7 @@ def test_broken_cluster_is_not_reported_as_running(system):
 )
 def test_bad_flags_change_nothing(system, words, cause):
     assert cause in refusal(*words)
-    assert not install.CONFIG_DIR.exists()
+    assert not service.CONFIG_DIR.exists()
 
 
 def test_install_is_refused_without_systemd(system, monkeypatch, tmp_path):
@@ -170,7 +176,7 @@ def test_install_is_refused_without_systemd(system, monkeypatch, tmp_path):
 
 
 def test_executable_unusable_by_service_is_rejected(system, monkeypatch):
-    monkeypatch.setattr(install, "_is_run_by_user", lambda _: False)
+    monkeypatch.setattr(service, "_is_run_by_user", lambda _: False)
     assert f"the user pyconsul cannot run {PROGRAM}" in refusal("-init")
 
 
@@ -180,7 +186,7 @@ def test_strict_umask_keeps_files_readable_by_service(system, monkeypatch):
         (releases.INSTALL_DIR / "bin").mkdir(parents=True)
         (releases.INSTALL_DIR / "bin" / "pyconsul").touch(0o777)
         (releases.INSTALL_DIR / "module.py").touch()
-        monkeypatch.setattr(install, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
+        monkeypatch.setattr(service, "own_program", lambda: releases.release_program(releases.INSTALL_DIR))
         assert run(*JOIN)[0] == 0
     finally:
         os.umask(earlier_umask)
@@ -188,7 +194,7 @@ def test_strict_umask_keeps_files_readable_by_service(system, monkeypatch):
         releases.INSTALL_DIR,
         releases.INSTALL_DIR / "bin/pyconsul",
         releases.INSTALL_DIR / "module.py",
-        install.CONFIG_DIR,
+        service.CONFIG_DIR,
     )
     assert [stat.S_IMODE(path.stat().st_mode) for path in paths] == [0o755, 0o755, 0o644, 0o750]
 
@@ -211,7 +217,7 @@ def test_server_token_restarts_client_for_promotion(system, way):
 def test_join_token_is_ignored_until_enrolled_client_is_retired(system):
     enroll("client")
     assert "The join token is ignored" in run(*JOIN)[2]
-    (install.DATA_DIR / "enrollment.next-key").touch()
+    (service.DATA_DIR / "enrollment.next-key").touch()
     assert run(*JOIN)[2] == ""
     assert [files for _, files in system.starts] == [{}, {"join-token": (TOKEN, 0o640)}]
 
@@ -223,12 +229,12 @@ def test_second_signal_does_not_interrupt_rollback(system, monkeypatch):
         return system(program, verb, *args)
 
     system.after_start = "activating start"
-    monkeypatch.setattr(install, "run_program", signalled)
+    monkeypatch.setattr(service, "run_program", signalled)
     monkeypatch.setattr(systemd, "run_program", signalled)
     with suppress(KeyboardInterrupt):
         run(*JOIN)
     assert (len(system.starts), system.state) == (1, "inactive dead")
-    assert not systemd.UNIT_FILE.exists() and not install.FIRST_START_DIR.exists()
+    assert not systemd.UNIT_FILE.exists() and not service.FIRST_START_DIR.exists()
 
 
 def test_repeated_init_creates_no_join_token(system):
@@ -240,10 +246,10 @@ def test_repeated_init_creates_no_join_token(system):
 
 def test_container_registration_gets_socket_group_and_token(system, tmp_path, monkeypatch):
     socket, flags = tmp_path / "docker.sock", (*JOIN, "-register-containers=published")
-    monkeypatch.setattr(install_containers, "DOCKER_SOCKET", socket)
+    monkeypatch.setattr(containers, "DOCKER_SOCKET", socket)
     assert "config_file_service_registration" in refusal(*flags)
-    install.CONFIG_DIR.mkdir()
-    (install.CONFIG_DIR / "token.hcl").write_text('acl { tokens { config_file_service_registration = "secret" } }')
+    service.CONFIG_DIR.mkdir()
+    (service.CONFIG_DIR / "token.hcl").write_text('acl { tokens { config_file_service_registration = "secret" } }')
     assert "start Docker" in refusal(*flags)
     socket.touch(0o600)
     assert "only root may use" in refusal(*flags)
@@ -266,11 +272,11 @@ def test_foreign_unit_is_not_replaced_or_removed(system, tmp_path):
 
 def test_uninstall_keeps_data_and_is_idempotent(system):
     run()
-    install.DATA_DIR.mkdir()
+    service.DATA_DIR.mkdir()
     assert run("-remove", "-dry-run", own=())[0] == 0
     assert systemd.UNIT_FILE.exists()
     assert [run("-remove", own=())[1].split()[0] for _ in range(2)] == ["Removed", "Nothing"]
-    assert (system.state, systemd.UNIT_FILE.exists(), install.DATA_DIR.exists()) == ("inactive dead", False, True)
+    assert (system.state, systemd.UNIT_FILE.exists(), service.DATA_DIR.exists()) == ("inactive dead", False, True)
 
 
 @pytest.mark.parametrize("name", ["consul.service", "consul.service.d"])
