@@ -22,7 +22,16 @@ from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import UsageError, parse
 from pyconsul_agent.cli.http_api import API, APIError, call
-from pyconsul_agent.cli.installer import agent_process, consul_unit, in_unit, releases, service, systemd, turns
+from pyconsul_agent.cli.installer import (
+    agent_process,
+    consul_unit,
+    in_unit,
+    launcher,
+    releases,
+    service,
+    systemd,
+    turns,
+)
 from pyconsul_agent.cli.installer.final_report import operator_client, report
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError
@@ -84,7 +93,7 @@ def _switch_launcher(
 ) -> int:
     """Do the same for an agent in Consul's unit, where the launcher names the release."""
     unit = machine.unit
-    old_release = switched.launched_release()
+    old_release = launcher.launched_release()
     if old_release is None or machine.step != "switched":
         command = "-from-consul" if machine.step == "switched" else "-remove"
         raise Failure(
@@ -110,7 +119,7 @@ def _switch_launcher(
             consul_unit.hold(unit)
             consul_unit.end(unit, for_restart=True)
         # A Consul that was installed after `-as-consul` may run in another unit, and nothing has kept its program.
-        switched.write_launchers(machine, target, spares_consul=not machine.had_consul)
+        launcher.write_launchers(machine, target, spares_consul=not machine.had_consul)
         consul_unit.hide_from_needrestart(unit)
 
     old_rollback_program = releases.previous_program()
@@ -126,7 +135,7 @@ def _switch_launcher(
     finally:
         if consul_unit.is_held(unit):
             consul_unit.start(unit)
-        if switched.launched_release() != release:
+        if launcher.launched_release() != release:
             _save_previous_program(context, old_rollback_program)
         else:
             releases.link_commands(release, old_release)

@@ -15,7 +15,7 @@ from pyconsul_agent.app.exit_codes import CLEAN_STOP_ENV_VAR
 from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.command import Context
 from pyconsul_agent.cli.failures import Failure, fail_on_error
-from pyconsul_agent.cli.installer import agent_process, consul_unit, in_unit, releases, systemd, unit_order
+from pyconsul_agent.cli.installer import agent_process, consul_unit, in_unit, launcher, releases, systemd, unit_order
 from pyconsul_agent.runtime.raft.consul_conversion import Conversion
 
 USER = "consul"
@@ -62,7 +62,7 @@ def run(context: Context, machine: switched.Machine | None) -> int:
     if systemd.UNIT_FILE.exists() or (machine and machine.had_consul):
         raise Failure("Error: this machine already has a pyconsul service")
     with fail_on_error(in_unit.UNCHANGED, Failure):
-        release = switched.launched_release() or in_unit.own_release()
+        release = launcher.launched_release() or in_unit.own_release()
     if machine is None and _has_consul():
         raise Failure("This machine has Consul, which was left alone. To switch: sudo pyconsul install -from-consul")
     if context.on("dry-run"):
@@ -137,7 +137,7 @@ def require_unused() -> None:
 
 def make_way() -> None:
     """Let `install` take the name consul.service. The `consul` command stays. Raises Failure and OSError."""
-    release = switched.launched_release()
+    release = launcher.launched_release()
     delete_files()
     if release and not os.path.lexists(MACHINE.program):
         Path(MACHINE.program).symlink_to(release / "bin/consul")
@@ -165,7 +165,7 @@ def delete_files() -> None:
     if UNIT_FILE.is_file() and _is_own_unit(UNIT_FILE):
         UNIT_FILE.unlink()
     DEFAULTS_FILE.unlink(missing_ok=True)
-    if switched.is_launcher(Path(MACHINE.program)):
+    if launcher.is_launcher(Path(MACHINE.program)):
         os.unlink(MACHINE.program)
     in_unit.remove_additions(MACHINE)
     _reload()

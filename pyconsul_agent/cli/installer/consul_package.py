@@ -14,7 +14,7 @@ from pathlib import Path
 
 from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.installer import systemd
+from pyconsul_agent.cli.installer import launcher, systemd
 
 DIVERTED_SUFFIX = ".dpkg-pyconsul"
 GUARD = "pyconsul-keeps-consul"
@@ -34,7 +34,7 @@ PROTECTED_DIRS = (Path("/etc/dnf/protected.d"), Path("/etc/yum/protected.d"))
 
 def keep_program(machine: switched.Machine) -> None:
     """Give Consul's program a second name, and guard its package. It can be repeated. Raises Failure and OSError."""
-    if not os.path.lexists(machine.kept_program) and not switched.LAUNCHER.exists():
+    if not os.path.lexists(machine.kept_program) and not launcher.LAUNCHER.exists():
         os.link(machine.program, machine.kept_program, follow_symlinks=False)
     _guard_package(machine.program)
 

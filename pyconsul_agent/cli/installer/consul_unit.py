@@ -17,7 +17,7 @@ from pathlib import Path
 from pyconsul_agent.app.exit_codes import PLANNED_RESTARTS_ENV_VAR
 from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.installer import agent_process, systemd
+from pyconsul_agent.cli.installer import agent_process, launcher, systemd
 from pyconsul_agent.cli.installer.agent_process import AgentProcess
 
 POLL_S = 0.02
@@ -68,7 +68,7 @@ def drop_in_path(unit: str) -> Path:
 
 def drop_in_text(machine: switched.Machine) -> str:
     """Return our permanent drop-in. The mount is writable, because hooks run `setcap` or `chown` on the program."""
-    mount = f"BindPaths={switched.LAUNCHER}:{re.sub(r"([ :\\\"'])", r'\\\1', machine.program).replace('%', '%%')}"
+    mount = f"BindPaths={launcher.LAUNCHER}:{re.sub(r"([ :\\\"'])", r'\\\1', machine.program).replace('%', '%%')}"
     comment = "# The unit runs pyconsul even if an installer puts Consul's program back."
     return HEADER + "".join(f"{line}\n" for line in ("[Service]", comment, mount, *machine.settings))
 

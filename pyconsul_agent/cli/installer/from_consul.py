@@ -27,6 +27,7 @@ from pyconsul_agent.cli.installer import (
     consul_package,
     consul_unit,
     in_unit,
+    launcher,
     releases,
     service,
     systemd,
@@ -69,7 +70,7 @@ def run(context: Context, machine: switched.Machine | None) -> int:
     if machine is not None and machine.step == "returning":
         raise Failure("Error: this machine is on its way back to Consul: finish that with `pyconsul install -remove`")
     running_agent = _find_working_agent(machine) if machine else None
-    if machine and (running_agent is None or (running_agent.is_ours and switched.launched_release())):
+    if machine and (running_agent is None or (running_agent.is_ours and launcher.launched_release())):
         if context.on("dry-run"):
             context.print_line("This machine has been switched. Without -dry-run, any unfinished step is completed.")
             return 0
@@ -240,7 +241,7 @@ def _replace_consul(context: Context, machine: switched.Machine, *, is_running: 
             consul_package.keep_program(machine)
             if not is_running:
                 _stop_and_convert(context, machine)
-            in_unit.replace_program(machine, switched.launched_release() or in_unit.own_release())
+            in_unit.replace_program(machine, launcher.launched_release() or in_unit.own_release())
             if not is_running:
                 consul_unit.end(machine.unit)  # a unit that wants Consul may have started it again
             options, outcome = in_unit.start_agent(context, machine.unit)
@@ -265,7 +266,7 @@ def _advice_after_failure(machine: switched.Machine) -> str:
 def _stop_and_convert(context: Context, machine: switched.Machine) -> None:
     """End Consul and convert its data. If that fails before the data has changed, start Consul again."""
     conversion = Conversion(machine.data_dir)
-    was_consuls = not switched.LAUNCHER.exists()
+    was_consuls = not launcher.LAUNCHER.exists()
     try:
         consul_unit.hold(machine.unit)
         consul_unit.end(machine.unit)

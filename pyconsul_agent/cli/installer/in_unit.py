@@ -15,7 +15,7 @@ from pyconsul_agent.cli.commands import agent
 from pyconsul_agent.cli.commands.troubleshoot import Outcome
 from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import UsageError, parse
-from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, releases, service, trial
+from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, launcher, releases, service, trial
 from pyconsul_agent.cli.installer.agent_process import AgentProcess
 from pyconsul_agent.config.options import Options
 from pyconsul_agent.config.sources import Sources
@@ -104,7 +104,7 @@ def print_restart_notice(context: Context, unit: str, reason: str) -> None:
 
 def replace_program(machine: switched.Machine, release: Path) -> None:
     """Let the unit's next start run this release. Raises OSError."""
-    switched.write_launchers(machine, release)
+    launcher.write_launchers(machine, release)
     consul_unit.hide_from_needrestart(machine.unit)
     if not consul_unit.installed_lines(machine.unit):  # the operator may have deleted a line
         switched.write_file(consul_unit.drop_in_path(machine.unit), consul_unit.drop_in_text(machine))
@@ -123,7 +123,7 @@ def remove_additions(machine: switched.Machine) -> None:
     consul_unit.remove_drop_in(consul_unit.NEEDRESTART_FILE)
     with suppress(OSError):  # needrestart is installed
         consul_unit.NEEDRESTART_FILE.parents[1].rmdir()
-    switched.LAUNCHER.unlink(missing_ok=True)
+    launcher.LAUNCHER.unlink(missing_ok=True)
 
 
 def start_agent(context: Context, unit: str) -> tuple[Options, Outcome]:

@@ -13,6 +13,7 @@ from pyconsul_agent.cli.installer import (
     agent_process,
     consul_unit,
     final_report,
+    launcher,
     releases,
     service,
     systemd,
@@ -68,7 +69,8 @@ def fake_system(tmp_path, monkeypatch):
     paths = {
         service: ("DATA_DIR", "CONFIG_DIR", "DROP_IN", "FIRST_START_DIR"),
         systemd: ("UNIT_FILE", "CONSUL_DROP_IN"),
-        switched: ("RECORD_FILE", "LAUNCHER"),
+        switched: ("RECORD_FILE",),
+        launcher: ("LAUNCHER",),
         consul_unit: ("NEEDRESTART_FILE",),
         agent_process: ("PROC",),
         releases: ("INSTALL_DIR", "COMMAND_PATH"),

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from pyconsul_agent.cli import switched
-from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, releases, systemd
+from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, launcher, releases, systemd
 from pyconsul_agent.cli.installer.activation import missing_voters_obstacle
 from pyconsul_agent.cli.installer.in_unit import access_advice
 from pyconsul_agent.config.options import Options, Ports
@@ -133,8 +133,8 @@ def test_program_comes_back_as_it_was_although_each_step_is_repeated(machine, tm
         program.symlink_to(program.rename(tmp_path / "consul-1.16.4").name)
     for _ in range(2):
         consul_package.keep_program(machine)
-        switched.write_launchers(machine, release)
-    assert switched.launched_release() == release and program.read_text() == switched.LAUNCHER.read_text()
+        launcher.write_launchers(machine, release)
+    assert launcher.launched_release() == release and program.read_text() == launcher.LAUNCHER.read_text()
     assert program.lstat().st_mode == stat.S_IFREG | 0o755
     for _ in range(2):
         consul_package.put_program_back(machine)
@@ -144,7 +144,7 @@ def test_program_comes_back_as_it_was_although_each_step_is_repeated(machine, tm
 
 def test_launcher_is_never_kept_as_consuls_program(machine, tmp_path):
     consul_package.keep_program(machine)
-    switched.write_launchers(machine, tmp_path)
+    launcher.write_launchers(machine, tmp_path)
     machine.kept_program.unlink()
     consul_package.keep_program(machine)
     code, _, err = command("install", "-remove")
@@ -228,9 +228,9 @@ def test_drop_in_leaves_no_directory_behind_although_its_first_write_was_killed(
 def test_no_path_is_taken_from_a_changed_launcher(machine, text):
     (release := releases.RELEASES_DIR / "1").mkdir(parents=True)
     releases.COMMAND_PATH.symlink_to(release / "bin/pyconsul")
-    switched.write_launchers(machine, release)
-    switched.LAUNCHER.write_bytes(text)
-    assert switched.launched_release() == release
+    launcher.write_launchers(machine, release)
+    launcher.LAUNCHER.write_bytes(text)
+    assert launcher.launched_release() == release
 
 
 def test_units_that_stop_with_the_agent_start_again_although_the_command_is_repeated(system, monkeypatch):

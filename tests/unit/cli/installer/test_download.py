@@ -19,6 +19,7 @@ from pyconsul_agent.cli.installer import (
     consul_unit,
     download_copy,
     in_unit,
+    launcher,
     releases,
     service,
     systemd,
@@ -279,7 +280,7 @@ def test_upgrade_leaves_a_consul_alone_that_was_installed_later(installed, machi
     installed.run_from(make_download(tmp_path / "next", "2"))
     code, out, _ = command("upgrade")
     assert code == 0 and "systemctl start" not in out
-    assert program.read_text() == "Consul" and switched.launched_release().name == "2"
+    assert program.read_text() == "Consul" and launcher.launched_release().name == "2"
 
 
 @pytest.mark.parametrize("is_provided", [False, True])
