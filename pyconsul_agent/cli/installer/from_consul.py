@@ -21,13 +21,13 @@ from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.installer import (
-    activation,
     agent_process,
     as_consul,
     consul_package,
     consul_unit,
     in_unit,
     launcher,
+    quorum,
     releases,
     service,
     systemd,
@@ -94,7 +94,7 @@ def run(context: Context, machine: switched.Machine | None) -> int:
             switched.save(machine)
             consul_package.keep_program(machine)
         if switch.options.server:  # as late as possible, so that the evidence is fresh
-            activation.prepare_server(context, switch.options, replaces_consul=True)
+            quorum.prepare_server(context, switch.options, replaces_consul=True)
     except Failure, KeyboardInterrupt:
         _undo(machine)
         raise
@@ -135,7 +135,7 @@ def _check(context: Context, consul: AgentProcess | None) -> Switch:
     if problem and not context.on("force"):
         raise Failure(f"{UNCHANGED}, because {problem}. -force switches this machine anyway")
     if options.server:
-        activation.wait_for_spare_quorum(context, options, replaces_consul=True)
+        quorum.wait_for_spare_quorum(context, options, replaces_consul=True)
     machine = switched.Machine(
         unit=consul.unit, program=program, data_dir=options.data_dir, settings=tuple(settings), node_id=options.node_id
     )

@@ -28,11 +28,11 @@ from pyconsul_agent.cli.failures import Failure, fail_on_error
 from pyconsul_agent.cli.flags import SetupError
 from pyconsul_agent.cli.http_api import API, APIError, call
 from pyconsul_agent.cli.installer import (
-    activation,
     agent_process,
     consul_package,
     consul_unit,
     in_unit,
+    quorum,
     service,
     systemd,
 )
@@ -128,7 +128,7 @@ def _check(context: Context, machine: switched.Machine, agent: AgentProcess | No
 
 def _require_cluster_without(context: Context, options: Options) -> None:
     """Raise Failure unless the other voters have all data, and a quorum among themselves."""
-    servers = activation.wait_for_spare_quorum(context, options, replaces_consul=True)
+    servers = quorum.wait_for_spare_quorum(context, options, replaces_consul=True)
     other_voters = [server for server in servers if server["Voter"] and server["Name"] != options.node_name]
     if sum(server["Healthy"] for server in other_voters) <= len(other_voters) // 2:
         raise Failure(f"{UNCHANGED}, because too few other servers are healthy voters: see `operator autopilot state`")
@@ -209,7 +209,7 @@ def _stop_and_prepare(context: Context, machine: switched.Machine, agent: AgentP
 def _leave(context: Context, agent: AgentProcess) -> None:
     """Take a server out of its cluster. It will forget its log and its votes, so it must not stay a voter."""
     options = in_unit.read_options(context, agent)
-    activation.prepare_server(context, options, replaces_consul=True)
+    quorum.prepare_server(context, options, replaces_consul=True)
     api = dataclasses.replace(operator_client(context, options), timeout_s=LEAVE_TIMEOUT_S)
     with fail_on_error(f"{UNCHANGED}, because the server cannot leave", APIError):
         api.body(call(LocalAgent.leave))

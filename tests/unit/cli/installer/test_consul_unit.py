@@ -11,8 +11,8 @@ import pytest
 
 from pyconsul_agent.cli import switched
 from pyconsul_agent.cli.installer import agent_process, consul_package, consul_unit, launcher, releases, systemd
-from pyconsul_agent.cli.installer.activation import missing_voters_obstacle
 from pyconsul_agent.cli.installer.in_unit import access_advice
+from pyconsul_agent.cli.installer.quorum import missing_voters_obstacle
 from pyconsul_agent.config.options import Options, Ports
 from pyconsul_agent.env.daemon.systemd_notify import SystemdNotifier
 from tests.unit.cli.installer.systemd_support import command, fake_system

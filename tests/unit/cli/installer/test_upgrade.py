@@ -16,7 +16,7 @@ import pytest
 from pyconsul_agent.capabilities import OLDEST_RELEASE
 from pyconsul_agent.cli.commands import upgrade
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.installer import activation, releases, service, systemd, turns
+from pyconsul_agent.cli.installer import quorum, releases, service, systemd, turns
 from tests.support.processes import ROOT
 from tests.unit.cli.installer.systemd_support import command, enroll, fake_system
 
@@ -255,7 +255,7 @@ def make_servers(health):
     ],
 )
 def test_server_may_stop_if_others_have_quorum(health, may_stop):
-    assert (activation.quorum_obstacle(make_servers(health), "n1") is None) == may_stop
+    assert (quorum.quorum_obstacle(make_servers(health), "n1") is None) == may_stop
 
 
 def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
@@ -265,7 +265,7 @@ def test_leader_waits_for_quorum_and_transfers_leadership(system, monkeypatch):
         reply=lambda _: SimpleNamespace(status=429, body=json.dumps({"Servers": make_servers(health[0])}).encode()),
         json=requests.append,
     )
-    monkeypatch.setattr(activation, "operator_client", lambda *_: api)
+    monkeypatch.setattr(quorum, "operator_client", lambda *_: api)
     monkeypatch.setattr(turns, "own_turn", lambda *_: nullcontext(taken_turns.append(health[0])))
     assert "unhealthy: n3. -force" in command("upgrade", "-wait=0s", "2")[2]
     assert (active(), requests) == ("1", [])
