@@ -7,7 +7,7 @@ import stat
 from types import SimpleNamespace
 
 from pyconsul_agent.cli import switched
-from pyconsul_agent.cli.commands import install_command  # noqa: F401 - its help text must get the real paths, before a test replaces them
+from pyconsul_agent.cli.commands import install, upgrade  # noqa: F401 - their help needs the real paths
 from pyconsul_agent.cli.commands.troubleshoot import AgentObservations, Outcome
 from pyconsul_agent.cli.installer import (
     agent_process,

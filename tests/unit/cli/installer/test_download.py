@@ -12,7 +12,6 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.cli import switched
-from pyconsul_agent.cli.commands import upgrade
 from pyconsul_agent.cli.installer import (
     agent_process,
     as_consul,
@@ -23,6 +22,7 @@ from pyconsul_agent.cli.installer import (
     releases,
     service,
     systemd,
+    upgrade,
 )
 from pyconsul_agent.env import package_files
 from pyconsul_agent.env.download import BUILD_FILE, REFUSED_PACKAGE_FILE

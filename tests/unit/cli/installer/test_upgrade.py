@@ -14,9 +14,8 @@ from types import SimpleNamespace
 import pytest
 
 from pyconsul_agent.capabilities import OLDEST_RELEASE
-from pyconsul_agent.cli.commands import upgrade
 from pyconsul_agent.cli.failures import Failure
-from pyconsul_agent.cli.installer import quorum, releases, service, systemd, turns
+from pyconsul_agent.cli.installer import quorum, releases, service, systemd, turns, upgrade
 from tests.support.processes import ROOT
 from tests.unit.cli.installer.systemd_support import command, enroll, fake_system
 
