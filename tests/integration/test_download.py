@@ -141,7 +141,7 @@ def test_unit_of_a_role_stops_its_agent_behind_a_wrapper_and_ignores_another_pyt
     machine.write("/srv/asyncio.py", "raise SystemExit('another library')\n")
     start_consul(machine)
     assert machine.run("pyconsul install -init").returncode == 1
-    assert "Switched" in machine.ok(f"{APT} install {NEXT}")
+    assert "Activated" in machine.ok(f"{APT} install {NEXT}")
     machine.ok("systemctl restart consul")
     start_consul(machine)
     machine.ok("systemctl stop consul && ! pidof consul")

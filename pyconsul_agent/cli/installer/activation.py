@@ -1,4 +1,4 @@
-"""Moves the service to another release: validates, waits for a safe moment, restarts, and undoes a failed start."""
+"""Activates a release for the service: validates, waits for a safe moment, restarts, and undoes a failed start."""
 
 from __future__ import annotations
 
@@ -33,17 +33,17 @@ from pyconsul_agent.config.options import Options
 from pyconsul_agent.errors import ConfigError
 
 
-def switch_release(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
+def activate(context: Context, program: Sequence[str], environ: Mapping[str, str]) -> int:
     """Make `program` the service's release, and return the exit code. Raises Failure and OSError."""
     with ExitStack() as turn:
         if unit := systemd.managed_unit(releases.COMMAND_PATH):
-            return _switch_unit(context, unit, program, environ, turn)
+            return _activate_in_own_unit(context, unit, program, environ, turn)
         if machine := switched.read():
-            return _switch_launcher(context, machine, program, environ, turn)
+            return _activate_in_consuls_unit(context, machine, program, environ, turn)
     raise Failure("Error: this machine has no pyconsul service: run `pyconsul install` to create one")
 
 
-def _switch_unit(
+def _activate_in_own_unit(
     context: Context, old_unit: systemd.Unit, program: Sequence[str], environ: Mapping[str, str], turn: ExitStack
 ) -> int:
     options = _load_options(context, old_unit.flags)
@@ -53,7 +53,7 @@ def _switch_unit(
     if options.server and systemd.state().is_running:
         _take_turn(context, options, turn)
 
-    # Save the rollback target first, because once the unit is written, a reboot would complete the switch.
+    # Save the rollback target first, because once the unit is written, a reboot would complete the activation.
     old_rollback_program = releases.previous_program()
     if not context.on("rollback"):
         _save_previous_program(context, releases.rollback_target(old_unit.program, program))
@@ -70,12 +70,12 @@ def _switch_unit(
         else:
             _save_previous_program(context, old_rollback_program)
 
-    return _report_switch(
+    return _report_activation(
         context, old_unit.program, program, systemd.UNIT, None if outcome is None else (options, outcome)
     )
 
 
-def _switch_launcher(
+def _activate_in_consuls_unit(
     context: Context, machine: switched.Machine, program: Sequence[str], environ: Mapping[str, str], turn: ExitStack
 ) -> int:
     """Do the same for an agent in Consul's unit, where the launcher names the release."""
@@ -126,17 +126,17 @@ def _switch_launcher(
             _save_previous_program(context, old_rollback_program)
         else:
             releases.link_commands(release, old_release)
-    return _report_switch(context, old_program, program, unit, result)
+    return _report_activation(context, old_program, program, unit, result)
 
 
-def _report_switch(
+def _report_activation(
     context: Context,
     old_program: Sequence[str],
     program: Sequence[str],
     unit: str,
     result: tuple[Options, Outcome] | None,
 ) -> int:
-    context.print_line(f"Switched from {releases.version_of(old_program)} to {releases.version_of(program)}.")
+    context.print_line(f"Activated {releases.version_of(program)}, in place of {releases.version_of(old_program)}.")
     if result is None:
         name = unit.removesuffix(".service")
         if not agent_process.find_all():  # otherwise that would be a second agent
@@ -161,7 +161,7 @@ def _load_options(context: Context, flags: Sequence[str]) -> Options:
 def _require_compatible_releases(
     old_program: Sequence[str], program: Sequence[str], environ: Mapping[str, str], unit: str
 ) -> None:
-    """Raise Failure if the switch would make two releases share a cluster that cannot."""
+    """Raise Failure if the activation would make two releases share a cluster that cannot."""
     oldest = ".".join(map(str, OLDEST_RELEASE))
     problem = f"Error: nothing was changed, because releases before {oldest} cannot share a cluster with this one"
     if releases.release_of(program, environ) < OLDEST_RELEASE:

@@ -44,8 +44,8 @@ CONFIG_DIR = Path("/etc/pyconsul.d")
 DROP_IN = systemd.SYSTEMD_RUN_DIR / f"{UNIT}.d" / "first-start.conf"
 FIRST_START_DIR = Path("/run/pyconsul-install")
 FIRST_START_FILE_FLAGS = ("init-file", "restore", "backup-key-file")
-FIRST_START_SWITCHES = ("init", "trial", "skip-encrypted-ca")
-FIRST_START_FLAGS = (*FIRST_START_SWITCHES, "join-token", "join-token-file", *FIRST_START_FILE_FLAGS)
+FIRST_START_BOOL_FLAGS = ("init", "trial", "skip-encrypted-ca")
+FIRST_START_FLAGS = (*FIRST_START_BOOL_FLAGS, "join-token", "join-token-file", *FIRST_START_FILE_FLAGS)
 PATH_FLAGS = ("log-file", "pid-file", "ui-dir")
 WAIT_NOTICE_AFTER_S = 8.0
 """The delay after which the command reports what it is waiting for."""
@@ -295,7 +295,7 @@ def _first_start_flags(given_flags: Mapping[str, Value], join_token: str) -> Ite
     """Yield the flags for the first start, and create the file copies that they refer to."""
     FIRST_START_DIR.mkdir(mode=0o700)
     _make_group_readable(FIRST_START_DIR)
-    yield from (f"-{name}" for name in FIRST_START_SWITCHES if given_flags.get(name))
+    yield from (f"-{name}" for name in FIRST_START_BOOL_FLAGS if given_flags.get(name))
     if join_token:
         (FIRST_START_DIR / "join-token").write_text(join_token)
         _make_group_readable(FIRST_START_DIR / "join-token")

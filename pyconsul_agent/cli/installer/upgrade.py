@@ -1,6 +1,6 @@
 """`upgrade`: installs a release next to the running one, and lets `activation` move the service to it.
 
-Until that switch it needs only the standard library, because `scripts/install` runs it from a bare checkout.
+Until the activation it needs only the standard library, because `scripts/install` runs it from a bare checkout.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from pyconsul_agent.cli.installer import agent_process, launcher, releases, syst
 from pyconsul_agent.cli.installer.lock_file import read_lock
 from pyconsul_agent.env.download import REFUSED_PACKAGE_FILE, is_download
 from pyconsul_agent.env.python_build import incomplete_python_problem
-lazy from pyconsul_agent.cli.installer.activation import switch_release
+lazy from pyconsul_agent.cli.installer.activation import activate
 
 STRIPPED_ENV_VARS = ("PYTHONPATH", "PYTHONHOME", "VIRTUAL_ENV")
 """The variables that would make a new release run code other than its own."""
@@ -37,7 +37,7 @@ def run(context: Context, arguments: Sequence[str]) -> int:
     systemd.require_current_layout()  # also with -switch-to, because 0.13.0's `upgrade` accepts the earlier layout
     with fail_on_error("Error", OSError):
         if context.text("switch-to"):  # the caller holds the lock
-            return _switch_to_program(context, releases.release_program(Path(context.text("switch-to"))))
+            return _activate_here(context, releases.release_program(Path(context.text("switch-to"))))
         if context.on("rollback"):
             if arguments or context.flag_values("with"):
                 raise Failure("Error: -rollback cannot be combined with a source or -with")
@@ -153,7 +153,7 @@ def _activate_release(context: Context, release: Path, active_environment: Path 
         context.print_line(f"Installed {releases.version_of(program)}. {advice}")
         return 0
     if is_older_release(releases.release_of(program, _clean_environ(context))):  # it cannot judge this release
-        return _switch_to_program(context, program)
+        return _activate_here(context, program)
     # The new release validates the configuration by its own rules, and writes its own unit.
     flags = [f"-switch-to={release}", f"-wait={context.text('wait')}", f"-force={context.on('force')}"]
     flags += ["-unattended"] if context.on("unattended") else []
@@ -170,10 +170,11 @@ def _roll_back(context: Context) -> int:
     if not program or releases.environment_directory(program) == _active_environment():
         raise Failure("Error: there is no upgrade to roll back. To install an older release, specify it as the source")
     (releases.environment_directory(program) / REFUSED_PACKAGE_FILE).unlink(missing_ok=True)  # the operator's choice
-    exit_code = _switch_to_program(context, program)
+    exit_code = _activate_here(context, program)
     _require_no_outdated_agent()
     return exit_code
 
 
-def _switch_to_program(context: Context, program: Sequence[str]) -> int:
-    return switch_release(context, program, _clean_environ(context))
+def _activate_here(context: Context, program: Sequence[str]) -> int:
+    """Activate a release with the code of this one."""
+    return activate(context, program, _clean_environ(context))

@@ -63,7 +63,7 @@ def fake_pip(words, environ, failed):
 
 @pytest.fixture
 def system(tmp_path, monkeypatch):
-    """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process switches."""
+    """A client of release 1, installed in /opt/pyconsul itself. No release has `upgrade`, so this process activates."""
     fake = fake_system(tmp_path, monkeypatch)
     monkeypatch.setattr(releases, "_run", fake_pip)
     monkeypatch.setattr(releases, "release_of", lambda *_: OLDEST_RELEASE)
