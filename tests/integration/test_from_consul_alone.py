@@ -23,6 +23,7 @@ from tests.integration.consul_machines import (
 from tests.integration.machines_support import CHECKOUT, create_machines
 from tests.support.processes import ROOT
 from tests.support.programs import call
+from tests.support.releases import PREVIOUS_RELEASE, RELEASES
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -159,6 +160,25 @@ def unpack(machine, commit):
     call("git", "-C", ROOT, "archive", "-o", machine.root / "srv/old.tar", f"--prefix={commit}/", commit)
     machine.ok("tar -C /srv -xf /srv/old.tar")
     return f"/srv/{commit}"
+
+
+def test_this_release_and_the_previous_one_each_activate_the_other(machine):
+    previous = unpack(machine, RELEASES[PREVIOUS_RELEASE])
+    machine.ok(f"sudo {previous}/scripts/install && {SWITCH}")
+    source = consul_machines.copy_as_next_release(machine, "99.0.0")
+    steps = (
+        (source, "99.0.0"),
+        ("-rollback", PREVIOUS_RELEASE),
+        (source, "99.0.0"),
+        (previous, PREVIOUS_RELEASE),
+        ("-rollback", "99.0.0"),  # the only step in which the previous release's code activates this one
+    )
+    for argument, version in steps:
+        machine.ok(f"sudo pyconsul upgrade {argument}")
+        assert running_release(machine) == version and f"pyconsul v{version}" in machine.ok("pyconsul version")
+        assert machine.ok("consul kv get color") == "blue"
+    machine.ok(GO_BACK)
+    assert running_release(machine) is None and machine.ok("consul kv get color") == "blue"
 
 
 def test_machine_that_0_12_switched_is_refused_until_0_13_has_moved_it(machine):

@@ -344,6 +344,19 @@ def test_machine_with_the_layout_of_0_12s_switch_is_refused_before_any_change(sy
     assert "with pyconsul 0.13.0 installed, run `sudo pyconsul install -from-consul` first" in err
 
 
+def test_release_activates_itself_with_the_flags_that_0_13_passes(system):
+    release = releases.RELEASES_DIR / "1"
+    make_environment(release)
+    add_package(release, "pyconsul_agent", "2")
+    code, out, _ = command("upgrade", f"-switch-to={release}", "-wait=2m", "-force=False")
+    assert (code, active()) == (0, "2")
+    assert out.startswith(f"Activated pyconsul 2 in {release}, in place of pyconsul 1 in {releases.INSTALL_DIR}.")
+
+
+def test_module_that_0_13_imports_before_it_links_the_command_to_a_release_exists():
+    subprocess.run([sys.executable, "-S", "-c", "import pyconsul_agent.cli.switched"], cwd=ROOT, check=True)
+
+
 def test_step_back_before_the_oldest_release_is_refused_even_with_force(system, monkeypatch):
     monkeypatch.setattr(releases, "release_of", lambda *_: (0, 12, 0))
     code, _, err = command("upgrade", "-force", "2")
