@@ -82,8 +82,8 @@ class Store:
 
         A table or a position in `changed_nodes` obtained in another generation is out of date.
         """
-        self.on_replaced: Callable[[], None] | None = None
-        """Called when a restore replaces existing state, which excludes the restore at startup."""
+        self.on_replaced: list[Callable[[], None]] = []
+        """Called just before a restore replaces existing state, which excludes the restore at startup."""
         self.on_peerings_changed: Callable[[], None] = lambda: None
         """Called while each peering command is applied, and on each restore."""
         self.on_expiries_changed: Callable[[], None] = lambda: None
@@ -130,8 +130,8 @@ class Store:
     def restore(self, source: Store) -> None:
         """Replace the state with that of `source`, and wake all watchers."""
         assert not self._open
-        if self.on_replaced is not None and self.tables.index.rows:
-            self.on_replaced()
+        for callback in self.on_replaced if self.tables.index.rows else ():
+            callback()
         self.tables = source.tables
         self.expiries = source.expiries
         self.lock_delays.clear()

@@ -114,7 +114,7 @@ class _Restores:
         self._store = store
         self._applied_index = applied_index
         self._recent_until = 0.0
-        store.on_replaced = self._on_restore
+        store.on_replaced.append(self._on_restore)
 
     def may_have_undone(self, index: int, reply: QueryMeta, basis: PermissionBasis) -> bool:
         """Return whether a watcher's index may belong to a reply that a restore has undone."""
