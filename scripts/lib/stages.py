@@ -14,7 +14,7 @@ HANGING = ("-o", "faulthandler_timeout=1200", "-o", "faulthandler_exit_on_timeou
 VIRTUAL_TIME = ("tests/sim/", "tests/unit/")
 """The directories whose long tests only compute, and so can wait for a processor."""
 SLOWEST_SIMULATION_FILE = "tests/unit/swim/test_long_runs.py"
-"""Its day of gossip takes about a third of a release run's processor time, so it starts first."""
+"""Its hours of gossip are the longest single test, so it starts first."""
 
 
 @dataclass

@@ -10,7 +10,7 @@ from tests.support.gossip.day import PoolDay
 from tests.support.gossip.faults import run_faults
 from tests.support.gossip.fuzz import FuzzReport, GossipFuzzer
 from tests.support.processes import ROOT
-from tests.support.tiers import fresh_seeds, in_full, seed_params
+from tests.support.tiers import fresh_seeds, in_full
 
 PART = 50_000
 GROWTH_MIB_MAX = 64
@@ -63,9 +63,11 @@ def test_members_agree_after_mixed_faults(first):
     assert {seed: failure for seed in range(first, first + 100) if (failure := run_faults(seed).failure)} == {}
 
 
-@pytest.mark.parametrize("seed", seed_params([], long=1))
-def test_day_of_loss_and_stalls_causes_no_false_failures(seed):
-    report = PoolDay(seed, agents=30, loss=0.05, stall_s=20.0, stall_every_s=60.0, vanish=False).run(24.0)
+@pytest.mark.long
+@pytest.mark.parametrize("seed", fresh_seeds(1))
+@pytest.mark.parametrize("hours", [pytest.param(6.0, marks=pytest.mark.release), 24.0])
+def test_day_of_loss_and_stalls_causes_no_false_failures(seed, hours):
+    report = PoolDay(seed, agents=30, loss=0.05, stall_s=20.0, stall_every_s=60.0, vanish=False).run(hours)
     assert report.broken(detection=True) == [], report.text()
 
 
