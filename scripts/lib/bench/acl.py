@@ -32,7 +32,7 @@ from scripts.lib.bench.frame import (
     Server,
     fleet,
     makes,
-    need_wrk,
+    need,
     parser,
     spread,
     until,
@@ -162,7 +162,7 @@ def main(arguments: list[str]) -> int:
     options.add_argument("--tokens", type=int, default=10_000)
     options.add_argument("--policies", type=int, default=1000)
     args = options.parse_args(arguments)
-    need_wrk()
+    need("wrk")
     missed_limits = []
     with makes(args) as builds:
         for make in builds:

@@ -34,7 +34,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from scripts.lib.bench.frame import OURS, Load, Make, Meter, Server, count, first_line, fleet, makes, parser
+from scripts.lib.bench.frame import OURS, Load, Make, Meter, Server, count, first_line, fleet, makes, need, parser
 from scripts.lib.bench.rounds import NSD, Rounds, alternate, conclude
 from scripts.lib.bench.ways import CLIENT, FOLLOWER, LEADER, Datacenter, datacenters
 from tests.support.processes import DNS_PORT, AgentProcess, processor_s
@@ -258,8 +258,7 @@ def main(arguments: list[str]) -> int:
     options = arg_parser.parse_args(arguments)
     if unknown := [case for case in options.cases if case not in CASES]:
         arg_parser.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
-    if shutil.which("dnsperf") is None:
-        sys.exit("bench: no `dnsperf` on this machine (Debian package dnsperf)")
+    need("dnsperf")
     names = list(dict.fromkeys(options.cases or CASES))
     has_cold = any(CASES[name].question == COLD for name in names)
     cold = COLD_NAMES * (options.rounds + 1) * len(options.sockets) if has_cold else 0

@@ -442,7 +442,7 @@ def allow_connections(count: int) -> None:
     resource.setrlimit(resource.RLIMIT_NOFILE, (required_files, hard_limit))
 
 
-def need_wrk() -> None:
-    """Exit with a one-line error if wrk is not installed."""
-    if shutil.which("wrk") is None:
-        sys.exit("bench: no `wrk` on this machine (Debian package wrk)")
+def need(*names: str) -> None:
+    """Exit with a one-line error unless these programs are installed. Each has a Debian package of its name."""
+    if missing := [name for name in names if shutil.which(name) is None]:
+        sys.exit(f"bench: this benchmark needs {' and '.join(missing)}: run `apt install {' '.join(missing)}`")

@@ -21,7 +21,7 @@ import json
 import random
 from dataclasses import dataclass
 
-from scripts.lib.bench.frame import Load, Server, fleet, makes, need_wrk, parser, wrk
+from scripts.lib.bench.frame import Load, Server, fleet, makes, need, parser, wrk
 from scripts.lib.bench.rounds import NO_GOAL, WARM_S, Rounds, alternate, conclude
 from scripts.lib.bench.ways import CACHE, CLIENT, FOLLOWER, LEADER, RELAYED, Datacenter, datacenters
 
@@ -144,7 +144,7 @@ def main(arguments: list[str]) -> int:
     args = options.parse_args(arguments)
     if unknown := [case for case in args.cases if case not in CASES]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
-    need_wrk()
+    need("wrk")
     results = []
     with makes(args) as builds:
         for single_server in (True, False):

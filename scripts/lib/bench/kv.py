@@ -8,7 +8,7 @@ time is the total for all servers in the cluster.
 
 from __future__ import annotations
 
-from scripts.lib.bench.frame import Load, fleet, makes, need_wrk, parser, wrk
+from scripts.lib.bench.frame import Load, fleet, makes, need, parser, wrk
 from scripts.lib.bench.rounds import alternate, conclude
 from scripts.lib.bench.ways import LEADER, datacenters
 
@@ -29,7 +29,7 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=5, seconds=1)
     options.add_argument("--servers", type=int, nargs="*", default=[1, 3])
     args = options.parse_args(arguments)
-    need_wrk()
+    need("wrk")
     results = []
     with makes(args) as builds:
         for count in args.servers:

@@ -25,7 +25,7 @@ from pathlib import Path
 from pyconsul_agent.structs.methods import STATUS_PING, Empty
 from pyconsul_agent.wire import msgpack, netrpc
 from pyconsul_agent.wire.netrpc import FirstByte, MessageReader, ResponseHeader
-from scripts.lib.bench.frame import OURS, Fleet, Make, Server, fleet, makes, need_wrk, parser, spread, wrk
+from scripts.lib.bench.frame import OURS, Fleet, Make, Server, fleet, makes, need, parser, spread, wrk
 from scripts.lib.bench.kv import SCRIPT as WRITES
 from tests.support.certificates import ServerFiles
 from tests.support.processes import SERVER_PORT
@@ -201,7 +201,7 @@ def main(arguments: list[str]) -> int:
     options = parser(__doc__, rounds=5, seconds=3)
     options.add_argument("--calls", type=int, default=2000)
     args = options.parse_args(arguments)
-    need_wrk()
+    need("wrk")
     missed_limits: list[str] = []
 
     def demand(subject: str, within_limit: bool) -> None:

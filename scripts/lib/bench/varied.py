@@ -29,7 +29,7 @@ from statistics import median
 
 from scripts.lib.bench.acl import ask
 from scripts.lib.bench.dns import dnsperf
-from scripts.lib.bench.frame import OURS, Load, Meter, Server, count, parser, peak_private_mib, side_by_side, wrk
+from scripts.lib.bench.frame import OURS, Load, Meter, Server, count, need, parser, peak_private_mib, side_by_side, wrk
 from scripts.lib.bench.rounds import alternate, conclude, table
 from scripts.lib.bench.ways import CLIENT
 from scripts.lib.bench.workload import KEYS, RULES, Site, by_hand, secured
@@ -274,6 +274,7 @@ def main(arguments: list[str]) -> int:
     names = args.cases or all_cases
     if unknown := [name for name in names if name not in all_cases]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(all_cases)}")
+    need("wrk", "dnsperf")
     with secured(args) as (builds, folder, agents):
         sites = side_by_side(
             builds, lambda make: BusySite(*by_hand(agents, folder, make), services=args.services, seed=args.seed)

@@ -38,7 +38,7 @@ from scripts.lib.bench.frame import (
     fleet,
     leader_of,
     makes,
-    need_wrk,
+    need,
     parser,
     peers_of,
     side_by_side,
@@ -78,7 +78,6 @@ def write_settings(folder: Path, role: str) -> None:
 @contextmanager
 def secured(args: argparse.Namespace) -> Iterator[tuple[list[Make], Path, Fleet]]:
     """Provide the implementations, a directory with the certificates and settings of a secure cluster, and a fleet."""
-    need_wrk()
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with makes(args) as builds, tempfile.TemporaryDirectory() as folder, fleet(args, multiplier=5) as agents:
         for words in ("tls ca create", "tls cert create -server", "tls cert create -client", "cluster prepare -out ."):
@@ -240,6 +239,7 @@ def main(arguments: list[str]) -> int:
     args = options.parse_args(arguments)
     if unknown := [case for case in args.cases if case not in CASES]:
         options.error(f"unknown case {', '.join(unknown)}; choose from: {', '.join(CASES)}")
+    need("wrk", "dnsperf")
     with secured(args) as (builds, folder, agents):
         setups = {builds[0].label: enrolled} if args.enrolled else {}
         builds += [replace(builds[0], label="by-hand")] if args.enrolled else []

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tomllib
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -153,6 +154,16 @@ def test_old_python_hands_over_to_a_working_one_in_path(script, tmp_path):
     write_python(tmp_path, 'echo "3.15 runs $*"')
     done = run_as_old_python(script, tmp_path)
     assert (done.returncode, done.stdout) == (0, f"3.15 runs {script} --help\n")
+
+
+@pytest.mark.heavy
+def test_benchmark_finds_its_packages_and_names_the_missing_programs(tmp_path):
+    bare_python = Path(sys.base_prefix, "bin/python3")
+    done = subprocess.run(
+        [bare_python, "scripts/bench", "varied"], cwd=ROOT, env={"PATH": str(tmp_path)}, capture_output=True, text=True
+    )
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr == "bench: this benchmark needs wrk and dnsperf: run `apt install wrk dnsperf`\n"
 
 
 @pytest.mark.parametrize("path", ["scripts/cluster", "scripts/test", "scripts/lib/host/interpreter.py"])
