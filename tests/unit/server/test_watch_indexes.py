@@ -152,6 +152,7 @@ NOT_WALKED = {
     "History.Changes",
     "History.Kept",
     "KVS.Expiries",
+    "Peering.Exports",
     "Peering.TrustBundles",
 }
 """The journal, expiring keys and peerings have simulations of their own."""
