@@ -9,7 +9,7 @@ import pytest
 from pyconsul_agent.interfaces.http import changes as handler
 from pyconsul_agent.server.agreed_time import JUMP_HOLD_S
 from pyconsul_agent.server.history import blocks, journal, pages
-from tests.support.acl_cluster import rule, simulate
+from tests.support.acl_cluster import ROOT, rule, simulate
 from tests.support.journal_api import (
     ALL_VALUES,
     FOLDER,
@@ -22,6 +22,7 @@ from tests.support.journal_api import (
     present,
     restart,
 )
+from tests.support.watching.wakeups import assert_wakes, rpc_read
 
 
 def summarize(rows):
@@ -75,6 +76,19 @@ def test_change_rows_match_commits_and_wake_only_matching_readers():
         ):
             assert (await api.said(f"GET /v1/changes?{query}"))[0] == 400, query
         assert "future" in (await assert_gone(api, 2**64 - 1))["Reason"]
+
+    simulate(scenario)
+
+
+def test_follower_wakes_on_a_selected_change():
+    async def scenario(site):
+        api = await site.server()
+        start = await present(api)
+        await assert_wakes(
+            rpc_read(api.node, "History.Changes", token=ROOT, follows=True, after=start, prefix=b"app/"),
+            by=lambda: api.ok("PUT /v1/kv/app/a", "v"),
+            not_by=lambda: api.ok("PUT /v1/kv/other", "v"),
+        )
 
     simulate(scenario)
 

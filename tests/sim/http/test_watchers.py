@@ -7,6 +7,7 @@ import pytest
 
 from tests.support.watching import paths
 from tests.support.watching.run import watch_seed
+from tests.support.watching.wakeups import reads_without_test
 
 ROUTES = Path(__file__).parents[3] / "docs" / "reference" / "http.md"
 
@@ -23,6 +24,15 @@ def test_watcher_tests_cover_every_blocking_route():
     assert len(patterns) > 50
     unwatched_patterns = [pattern for pattern in patterns if not is_watched(pattern)]
     assert unwatched_patterns == [], "add a path for each of these routes to tests/support/watching/paths.py"
+
+
+def test_every_path_that_stays_empty_names_a_test_that_it_wakes():
+    assert reads_without_test(paths.ALWAYS_EMPTY) == []
+
+
+def test_a_missing_or_unrelated_test_does_not_count():
+    for test_id in (f"{paths.PEERING_TESTS}::test_missing", f"{paths.PEERING_TESTS}::test_exports_wake"):
+        assert reads_without_test({"/v1/peerings": test_id}) == ["/v1/peerings"]
 
 
 @pytest.mark.heavy

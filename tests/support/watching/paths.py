@@ -68,7 +68,13 @@ OF_THE_AGENT = (
     "/v1/event/list?name=deploy",
 )
 
-ALWAYS_EMPTY = ("/v1/exported-services", "/v1/peerings", "/v1/peering/east")
+PEERING_TESTS = "tests/sim/peering/test_blocking_reads.py"
+ALWAYS_EMPTY = {
+    "/v1/exported-services": f"{PEERING_TESTS}::test_exports_wake",
+    "/v1/peerings": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
+    "/v1/peering/east": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
+}
+"""The paths that the random writes never change, each with the test that it wakes."""
 
 CHANGES = "/v1/changes?kind=kv"
 """The journal's path. Its watcher accumulates all the pages that it receives."""

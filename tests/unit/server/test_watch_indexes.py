@@ -30,6 +30,8 @@ from pyconsul_agent.structs.requests import QueryMeta, QuerySource, ServiceSpeci
 from pyconsul_agent.structs.slices import run_steps
 from pyconsul_agent.wire.msgpack import decode, pack
 from pyconsul_agent.wire.subscribe import EVENT, encode_end_of_snapshot
+from tests.support.watching.paths import PEERING_TESTS
+from tests.support.watching.wakeups import reads_without_test
 from tests.unit.server.random_writes import IDS, Writes
 
 SEEDS = 3
@@ -145,17 +147,16 @@ NEVER_WAIT = {
     "Internal.CatalogOverview", "Internal.EventFire", "Internal.MetricsHistory", "Operator.AutopilotGetConfiguration",
     "Operator.AutopilotState", "Operator.RaftGetConfiguration", "Operator.ServerHealth", "PreparedQuery.Execute",
     "PreparedQuery.ExecuteRemote", "PreparedQuery.Explain", "Session.Renew", "Status.Leader", "Status.Peers",
-    "Txn.Read", "Health.ExternalChecks",
+    "Txn.Read", "Health.ExternalChecks", "History.Kept", "KVS.Expiries",
 }  # fmt: skip
-NEVER_CHANGE = {"Internal.ExportedPeeredServices", "Internal.ExportedServicesForPeer"}
 NOT_WALKED = {
-    "History.Changes",
-    "History.Kept",
-    "KVS.Expiries",
-    "Peering.Exports",
-    "Peering.TrustBundles",
+    "History.Changes": "tests/sim/history/test_history.py::test_follower_wakes_on_a_selected_change",
+    "Internal.ExportedPeeredServices": f"{PEERING_TESTS}::test_exports_wake",
+    "Internal.ExportedServicesForPeer": f"{PEERING_TESTS}::test_exports_wake",
+    "Peering.Exports": f"{PEERING_TESTS}::test_exports_wake",
+    "Peering.TrustBundles": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
 }
-"""The journal, expiring keys and peerings have simulations of their own."""
+"""The blocking reads that no walk changes, each with the test that it wakes."""
 
 
 def finished(reply):
@@ -269,7 +270,11 @@ class Watcher:
 
 def test_every_read_method_is_covered_or_exempt(monkeypatch):
     read_methods = {name for name, endpoint in Server(monkeypatch).endpoints.items() if endpoint.method.is_read}
-    assert read_methods == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NEVER_CHANGE, *NOT_WALKED}
+    assert read_methods == {*CATALOG, *MESH, *KEYS, *ACLS, *NEVER_WAIT, *NOT_WALKED}
+
+
+def test_every_method_outside_the_walks_names_a_test_that_it_wakes():
+    assert reads_without_test(NOT_WALKED) == []
 
 
 @pytest.mark.heavy_variants
