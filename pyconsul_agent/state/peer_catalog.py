@@ -9,7 +9,7 @@ from pyconsul_agent.state.schema import INDEX_TABLE, Tables
 from pyconsul_agent.state.store import Store
 from pyconsul_agent.state.table import Table
 from pyconsul_agent.state.watch import IMPORTED_TABLE_PREFIX, WatchSet
-from pyconsul_agent.structs.slices import Steps
+from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, Steps, in_slices
 
 CATALOG_TABLES = ("nodes", "services", "checks")
 _EMPTY_TABLES = Tables()
@@ -88,6 +88,15 @@ def watch_at_peer(watch: WatchSet, peer: str, peer_watch: WatchSet) -> None:
                 note(table, exact_key(peer_index_name(peer, "")) + key)
             elif table.partition(".")[0] in CATALOG_TABLES:
                 note(IMPORTED_TABLE_PREFIX + table, peer_key(peer, "") + key)
+
+
+def imported_names(store: Store, watch: WatchSet, peer: str) -> Steps[tuple[int, tuple[str, ...]]]:
+    """Return the index and the sorted names of a peer's imported services, without their sidecar proxies."""
+    index_name = peer_index_name(peer, "services")
+    watch.row(INDEX_TABLE, exact_key(index_name))
+    rows = yield from store.tables.imported_services.lookup_in_steps("kind", peer_key(peer, ""))
+    names = yield from in_slices(rows, lambda part: {row.service.service for row in part}, LARGE_ROW_COUNT)
+    return store.index(index_name), tuple(sorted(set(names)))
 
 
 def has_imports(tables: Tables, peer: str) -> bool:

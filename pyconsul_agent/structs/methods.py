@@ -82,6 +82,7 @@ from pyconsul_agent.structs.peering import (
     ExchangeRequest,
     IndexedExportedServiceList,
     IndexedExports,
+    IndexedImports,
     IndexedMessages,
     IndexedPeeredServiceList,
     IndexedPeerings,
@@ -323,6 +324,7 @@ PEERING_ESTABLISH = Method("Peering.Establish", PeeringRequest, Empty, write=Tru
 PEERING_EXCHANGE = Method("Peering.Exchange", ExchangeRequest, ExchangeOutcome, write=True)
 PEERING_EXPORTS = Method("Peering.Exports", DCSpecificRequest, IndexedExports, is_ours=True)
 PEERING_GENERATE_TOKEN = Method("Peering.GenerateToken", PeeringRequest, str, write=True)
+PEERING_IMPORTS = Method("Peering.Imports", DCSpecificRequest, IndexedImports, is_ours=True)
 PEERING_SIGN = Method("Peering.Sign", PeeringSignRequest, IssuedCert, write=True)
 PEERING_STATES = Method("Peering.States", DCSpecificRequest, IndexedPeerings)
 PEERING_TRUST_BUNDLES = Method("Peering.TrustBundles", ServiceSpecificRequest, IndexedMessages, where=Where.LOCAL)

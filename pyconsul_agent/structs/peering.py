@@ -160,6 +160,12 @@ class IndexedExports(QueryMeta):
     services: Mapping[str, tuple[str, ...]] | None = wire("Services", default=None)
 
 
+class IndexedImports(QueryMeta):
+    """Reply of `Peering.Imports`: the services that were imported from each peer."""
+
+    services: Mapping[str, tuple[str, ...]] | None = wire("Services", default=None)
+
+
 class IndexedExportedServiceList(QueryMeta):
     """Reply of `Internal.ExportedPeeredServices`: the exported services of each peer."""
 

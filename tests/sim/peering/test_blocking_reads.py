@@ -54,3 +54,23 @@ def test_exports_wake():
             await assert_wakes(*of_entry, *of_peerings, by=change, not_by=write_key)
 
     simulate(scenario)
+
+
+@pytest.mark.gate
+def test_imports_wake():
+    async def scenario(east, west):
+        reads = http_read(west.api(), "/v1/imported-services"), rpc_read(west.leader, "Peering.Imports")
+        await east.register("db")
+        await east.register("web")
+        await assert_wakes(*reads, by=lambda: east.export("west", "db"), not_by=lambda: peer(east, west))
+        await assert_wakes(
+            *reads, by=lambda: east.export("west", "*"), not_by=lambda: east.register("db", "second", "critical")
+        )
+        await assert_wakes(
+            *reads,
+            by=lambda: east.ok("PUT /v1/catalog/deregister", {"Node": "host", "ServiceID": "web"}),
+            not_by=lambda: east.ok("PUT /v1/catalog/deregister", {"Node": "second"}),
+        )
+        await assert_wakes(*reads, by=lambda: east.ok("DELETE /v1/peering/west"), not_by=lambda: west.register("db"))
+
+    simulate(scenario)

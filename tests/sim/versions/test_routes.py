@@ -59,7 +59,7 @@ def test_usage_reports_local_or_global_counts():
 
 def test_empty_peering_lists_support_blocking_queries():
     async def scenario(run):
-        for path in ("/v1/peerings", "/v1/exported-services"):
+        for path in ("/v1/peerings", "/v1/exported-services", "/v1/imported-services"):
             index = (await run.ask("client1", "GET", path)).headers["x-consul-index"]
             started_at = run.world.loop.time()
             assert await run.json("client1", f"{path}?index={index}&wait=5s") == []
@@ -79,7 +79,7 @@ def test_newer_routes_require_documented_permissions():
         reader = await token("reader", 'operator = "read"\nkey "open" { policy = "read" }')
         version = await run.json("client1", "/v1/agent/version")
         assert (version["HumanVersion"], version["PyconsulVersion"]) == ("1.22.0", VERSION)
-        for path in ("/v1/peerings", "/v1/exported-services", "/v1/operator/usage"):
+        for path in ("/v1/peerings", "/v1/exported-services", "/v1/imported-services", "/v1/operator/usage"):
             assert [(await run.ask("client1", "GET", f"{path}?token={secret}")).status for secret in ("", reader)] == [
                 403,
                 200,

@@ -71,6 +71,7 @@ OF_THE_AGENT = (
 PEERING_TESTS = "tests/sim/peering/test_blocking_reads.py"
 ALWAYS_EMPTY = {
     "/v1/exported-services": f"{PEERING_TESTS}::test_exports_wake",
+    "/v1/imported-services": f"{PEERING_TESTS}::test_imports_wake",
     "/v1/peerings": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
     "/v1/peering/east": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
 }

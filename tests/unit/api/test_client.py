@@ -36,6 +36,7 @@ WITHOUT_A_CALL = {
     r"/operator/enrollment/": "for the `cluster` commands and the web interface",
     r"/operator/(node/|notifications/)|/changes/kept|/status/problems": "for operators' commands",
     r"PUT /v1/kv-expiry/": "`kv.put` calls it when it is given `expire_after`",
+    r"/imported-services": "`peerings.all` has the imports of each peering",
     r"/exported-services": "`config.get` reads the entry that has the exports",
 }
 ID = "6f1c0b1e-5d0a-4c57-9a52-0d3f7b1f2a10"

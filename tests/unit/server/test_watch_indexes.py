@@ -154,6 +154,7 @@ NOT_WALKED = {
     "Internal.ExportedPeeredServices": f"{PEERING_TESTS}::test_exports_wake",
     "Internal.ExportedServicesForPeer": f"{PEERING_TESTS}::test_exports_wake",
     "Peering.Exports": f"{PEERING_TESTS}::test_exports_wake",
+    "Peering.Imports": f"{PEERING_TESTS}::test_imports_wake",
     "Peering.TrustBundles": f"{PEERING_TESTS}::test_peerings_and_bundles_wake",
 }
 """The blocking reads that no walk changes, each with the test that it wakes."""

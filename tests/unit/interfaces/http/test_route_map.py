@@ -156,6 +156,7 @@ NEWER_ROUTES = """
 /v1/peering/ GET DELETE
 /v1/peerings GET
 /v1/exported-services GET
+/v1/imported-services GET
 """
 
 
