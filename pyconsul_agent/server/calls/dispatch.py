@@ -45,7 +45,8 @@ from pyconsul_agent.server.protocols import AdmitLargeRequest, Endpoint, Endpoin
 from pyconsul_agent.server.reads.consistency import Consistency, LeaderWait, NotProven
 from pyconsul_agent.server.reads.encoded_replies import EncodedReplies
 from pyconsul_agent.structs.base import Duration, duration
-from pyconsul_agent.structs.methods import Method, Where
+from pyconsul_agent.structs.config_kinds import EXPORTED_SERVICES, entry_kind
+from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY, Method, Where
 from pyconsul_agent.structs.query_key import LIST_METHODS
 from pyconsul_agent.structs.requests import QueryMeta, QueryOptions, TxnReadResponse, WriteRequest
 from pyconsul_agent.structs.slices import LARGE_ROW_COUNT, count_rows
@@ -263,6 +264,20 @@ class Dispatcher:
             raise RPCError(netrpc.unknown_method_text(name, self._service_names))
         return endpoint
 
+    def _refuse_exports_of_secondary(self, method: Method[Any, Any], request: Any) -> None:
+        """Raise RPCError for exports that are meant for a secondary datacenter. The request does not name the primary.
+
+        Exports are not replicated. Forwarded like other entries, they would export the primary's services instead.
+        """
+        if method is not CONFIG_ENTRY_APPLY or request.entry is None or entry_kind(request.entry) != EXPORTED_SERVICES:
+            return
+        if request.datacenter:
+            raise RPCError("exported-services writes must not target secondary datacenters.")
+        if self._datacenter != self._primary_datacenter:
+            raise RPCError(
+                "exported-services writes in secondary datacenters must target the primary datacenter explicitly."
+            )
+
     async def _route_write(self, endpoint: Endpoint, request: Any, body: bytes | None) -> Any:
         """Route a call that cannot be repeated. A server that stops must either finish or refuse it."""
         if self._gate.is_closed and endpoint.method.where is not Where.LOCAL:
@@ -295,6 +310,7 @@ class Dispatcher:
             request = replace(request, allow_stale=False, require_consistent=True)
             body = None
         if method.where is Where.PRIMARY and request.datacenter != self._primary_datacenter:
+            self._refuse_exports_of_secondary(method, request)
             request = replace(request, datacenter=self._primary_datacenter)
             body = None
         datacenter = getattr(request, "datacenter", "")

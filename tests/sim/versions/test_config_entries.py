@@ -8,7 +8,11 @@ from pyconsul_agent.errors import RPCError
 from pyconsul_agent.interfaces.http.config import decode_entry
 from pyconsul_agent.state.config_rules import validate_entry
 from pyconsul_agent.structs.config_effect import first_newer_part
+from pyconsul_agent.structs.config_requests import ConfigEntryRequest
+from pyconsul_agent.structs.methods import CONFIG_ENTRY_APPLY
+from tests.sim.peering_support import exports_entry
 from tests.sim.single import send, with_agents
+from tests.support.acl_cluster import ROOT, simulate
 
 CHECK = {"PassiveHealthCheck": {"EnforcingConsecutive5xx": 0}}
 COOKIE = {"Field": "cookie", "FieldValue": "id", "CookieConfig": {"TTL": 20_000_000}}
@@ -118,3 +122,31 @@ def test_fields_of_consul_1_22_are_stored_and_reach_the_proxy():
         assert "at most 8192" in (await send(run, "/v1/config", defaults | {"MaxRequestHeadersKB": 8193}))[1]
 
     with_agents(scenario)
+
+
+@pytest.mark.gate
+def test_exports_are_written_only_if_the_request_names_the_primary():
+    async def scenario(site):
+        primary = await site.server()
+        secondary = await site.server(
+            "secondary", datacenter="dc2", retry_join_wan=[primary.node.ip], tokens={"replication": ROOT}
+        )
+        path = "/v1/config/exported-services/default"
+        entry = exports_entry("shop", ["db"])
+        refusal = (500, "exported-services writes must not target secondary datacenters.")
+        assert await secondary.said("PUT /v1/config", entry) == refusal
+        assert await primary.said("PUT /v1/config?dc=dc2", entry) == refusal
+        without_datacenter = ConfigEntryRequest(entry=decode_entry(entry), token=ROOT)
+        with pytest.raises(RPCError, match="must target the primary datacenter explicitly"):
+            await secondary.node.server.call(CONFIG_ENTRY_APPLY, without_datacenter)
+        assert (await primary.said(f"GET {path}"))[0] == 404
+
+        assert await primary.node.server.call(CONFIG_ENTRY_APPLY, without_datacenter)
+        assert await secondary.ok("PUT /v1/config?dc=dc1", exports_entry("shop", ["web"]))
+        assert (await primary.ok(f"GET {path}"))["Services"][0]["Name"] == "web"
+        assert await secondary.ok("PUT /v1/config", {"Kind": "service-defaults", "Name": "db"})
+        await primary.ok("GET /v1/config/service-defaults/db")
+        await secondary.ok(f"DELETE {path}")  # as in Consul, a deletion is forwarded
+        assert (await primary.said(f"GET {path}"))[0] == 404
+
+    simulate(scenario)
