@@ -10,9 +10,10 @@ from contextvars import ContextVar
 from pyconsul_agent.aio.timeouts import timeout
 from pyconsul_agent.env.base import Clock
 from pyconsul_agent.errors import EnqueueTimeout, RaftError
+from pyconsul_agent.primitives.patterns import pattern
 from pyconsul_agent.structs.base import NANOSECONDS_PER_SECOND, GoTime
 from pyconsul_agent.structs.commands import CommandType
-from pyconsul_agent.wire.entry_mark import needs_mark, with_mark
+from pyconsul_agent.wire.entry_mark import CHECKPOINT_TYPES, needs_mark, with_mark
 from pyconsul_agent.wire.raft import (
     MESSAGE_BYTES_MAX,
     ChunkInfo,
@@ -34,6 +35,7 @@ _JOURNALED_TYPES = frozenset(
     kind for kind in CommandType if kind.name.startswith(("ACL", "REGISTER", "DEREGISTER", "KVS", "SESSION", "TXN"))
 ) | {CommandType.INTENTION, CommandType.CONFIG_ENTRY}
 """The command types that can produce journal rows."""
+_CHUNK_START = pattern(b"[^%b]" % CHECKPOINT_TYPES)
 _ATTRIBUTION: ContextVar[tuple[str, bytes]] = ContextVar("cause of proposals", default=("", b""))
 
 
@@ -118,15 +120,25 @@ def split_command(kind: int, data: bytes, op_num: int) -> list[tuple[bytes, byte
         raise RaftError(f"the write has {len(data)} bytes, and servers can replicate at most {COMMAND_BYTES_MAX}")
     actor, key_to_erase = _ATTRIBUTION.get() if kind in _JOURNALED_TYPES else ("", b"")
     if not key_to_erase and not needs_chunking(kind, data):
-        return [_entry(data, single_chunk_extensions(actor) if actor else None)]
-    chunks = [data[start : start + CHUNK_BYTES] for start in range(0, len(data), CHUNK_BYTES)]
+        extensions = single_chunk_extensions(actor) if actor else None
+        return [(data, with_mark(extensions) if needs_mark(data, extensions) else extensions)]
+    chunks = list(_cut(data))
     notes = [b""] * (len(chunks) - 1) + [encode_journal_note(actor, key_to_erase) if actor or key_to_erase else b""]
     return [
-        _entry(chunk, encode_chunk_info(ChunkInfo(op_num, position, len(chunks), note=note)))
+        (chunk, encode_chunk_info(ChunkInfo(op_num, position, len(chunks), note=note)))
         for position, (chunk, note) in enumerate(zip(chunks, notes, strict=True))
     ]
 
 
-def _entry(data: bytes, extensions: bytes | None) -> tuple[bytes, bytes | None]:
-    """Add the mark if the entry needs it. Without it, a chunk that starts like a checkpoint would be skipped."""
-    return data, with_mark(extensions) if needs_mark(data, extensions) else extensions
+def _cut(data: bytes) -> Iterator[bytes]:
+    """Yield chunks of `CHUNK_BYTES`, each extended until the next one does not start like a checkpoint.
+
+    A Consul follower with `raft_logstore.verification` cannot store such a chunk, even with the mark of
+    `wire.entry_mark`, and so stores no later entry either.
+    """
+    start = 0
+    while start < len(data):
+        next_start = _CHUNK_START.search(data, start + CHUNK_BYTES)
+        end = next_start.start() if next_start else len(data)
+        yield data[start:end]
+        start = end

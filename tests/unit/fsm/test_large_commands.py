@@ -34,12 +34,13 @@ class Server:
 
 
 @pytest.mark.parametrize("seed", range(6))
-def test_our_leaders_chunks_are_applied_although_they_start_like_checkpoints(seed):
+def test_our_leader_writes_no_chunk_that_starts_like_a_checkpoint(seed):
+    """Consul 1.16.4 with `raft_logstore.verification` refuses one: "invalid extension data"."""
     draw = random.Random(seed)
     runs = (draw.choice((b"\x29", b"\xa9", b"\x29\xa9", b"x")) * draw.choice((1, 9, 200_000)) for _ in range(20))
     value = b"\x29" * CHUNK_BYTES + b"".join(runs)
     parts = split_command(CommandType.KVS, kv_command(b"k", value), 7)
-    assert parts[1][0][0] == 0x29 and {len(data) for data, _ in parts[:-1]} == {CHUNK_BYTES}
+    assert [data[0] for data, _ in parts if data[0] in b"\x29\xa9"] == []
     server = Server()
     server.apply(parts)
     assert (server.value(b"k") == value, server.warnings) == (True, [])
