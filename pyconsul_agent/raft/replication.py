@@ -19,7 +19,7 @@ from pyconsul_agent.raft import identity, lease, messages
 from pyconsul_agent.raft.quorum import is_voter, quorum_size, quorum_value, servers_of
 from pyconsul_agent.raft.roles import become_follower
 from pyconsul_agent.raft.state import HEARTBEATS_IN_FLIGHT_MAX, InflightRequest, LeaderHealth, Peer, State
-from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, FOREIGN_LOG_ERROR, Role
+from pyconsul_agent.raft.types import ANOTHER_LEADER_ERROR, FOREIGN_LOG_ERROR, SNAPSHOTS_BUSY_ERROR, Role
 from pyconsul_agent.structs.base import GoTime
 from pyconsul_agent.structs.raft import (
     AppendEntriesResponse,
@@ -389,7 +389,8 @@ def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | 
     if reply is None or isinstance(reply, str):
         if reply is not None:
             peer.contact = now
-            peer.snapshot_refusals += was_snapshot
+            if was_snapshot:
+                peer.snapshot_refusals = 0 if reply == SNAPSHOTS_BUSY_ERROR else peer.snapshot_refusals + 1
         _on_append_failed(s, peer, inflight, now)
         return
     if isinstance(reply, AppendEntriesResponse | InstallSnapshotResponse) and reply.term > s.term:

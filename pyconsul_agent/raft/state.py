@@ -105,7 +105,7 @@ class Peer(MutableRecord):
     If set, that is the only request in `appends`, and `pipelining` is off.
     """
     snapshot_refusals: int = 0
-    """The snapshots in a row that the peer has answered with an error, as when its disk is too full."""
+    """The snapshots in a row that the peer has refused, as when its disk is too full, but not because it was busy."""
     heartbeats: dict[int, float] = field(default_factory=dict)
     """The send times of the heartbeats in flight, by sequence number. There are at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0

@@ -6,7 +6,9 @@ import contextlib
 import pytest
 
 from pyconsul_agent.errors import StorageError
+from pyconsul_agent.runtime.raft.incoming import SNAPSHOTS_MAX
 from pyconsul_agent.runtime.raft.memory_storage import MemorySink
+from pyconsul_agent.runtime.raft.peers import SNAPSHOT_TIMEOUT_MIN_S
 from pyconsul_agent.sim.http_client import NoAnswer
 from tests.sim.cluster_support import another_leader, run_example
 from tests.sim.dns_support import DNS_PORT, resolve_addresses
@@ -158,6 +160,20 @@ def test_a_restore_that_no_quorum_can_store_is_undone(monkeypatch, full_count, s
         restore.full_disks.clear()
         assert await restore.end() == value
         assert {values[-1] for values in restore.seen.values()} == {value}
+
+    run_example(scenario)
+
+
+@pytest.mark.gate
+def test_a_restore_outlasts_disks_that_stall_until_its_transfers_pile_up(monkeypatch):
+    async def scenario(run):
+        restore = Restore(run, monkeypatch)
+        restore.slow_disks = list(restore.followers)
+        await restore.begin()
+        await asyncio.sleep(SNAPSHOTS_MAX * SNAPSHOT_TIMEOUT_MIN_S + 5)
+        restore.slow_disks.clear()
+        assert (await restore.request).status == 200
+        assert await restore.end() == SAVED
 
     run_example(scenario)
 
