@@ -53,9 +53,9 @@ def step(s: State, now: float) -> None:
     elif stalled_s >= PATIENCE_S and stalled_s >= _commit_timeout_s(s, now) and _may_hand_over(s, now):
         s.stalls = _recent_stalls(s, now) + 1
         s.stalled_at = now
-        s.leader_health.stalled_since = now
         successors = _eligible_successors(s, now)
-        refusing = [peer for peer in successors if peer.snapshot_refusals >= SNAPSHOT_REFUSALS_MIN]
+        refusing = [peer for peer in successors if _keeps_refusing(s, peer)]
+        s.leader_health.stalled_since = now
         if len(refusing) >= quorum_size(len(s.current_voters())):
             successors = refusing  # a server that has the snapshot could commit no more than this one
         _start_transfer(s, REASON_NO_COMMITS, now, target=max(successors, key=attrgetter("match")).server.id)
@@ -92,12 +92,21 @@ def _commit_timeout_s(s: State, now: float) -> float:
     idle_peers = [
         peer
         for peer in _eligible_successors(s, now)
-        if peer.snapshot_refusals >= SNAPSHOT_REFUSALS_MIN
-        or (peer.last_log <= peer.match and not peer.snapshot_sequence and not s.unproven)
+        if _keeps_refusing(s, peer) or (peer.last_log <= peer.match and not peer.snapshot_sequence and not s.unproven)
     ]
     if len(idle_peers) < quorum_size(len(s.current_voters())):
         return PATIENCE_S_MAX
     return backoff_s(_recent_stalls(s, now), PATIENCE_S, PATIENCE_S_MAX)
+
+
+def _keeps_refusing(s: State, peer: Peer) -> bool:
+    """Return whether the peer has refused several snapshots in a row, the last one after `PATIENCE_S` without a commit.
+
+    Earlier refusals prove nothing: the peer may have found room since, and be storing the snapshot now.
+    """
+    stalled_since = s.leader_health.stalled_since
+    assert stalled_since is not None
+    return peer.snapshot_refusals >= SNAPSHOT_REFUSALS_MIN and peer.snapshot_refused_at >= stalled_since + PATIENCE_S
 
 
 def _recent_stalls(s: State, now: float) -> int:

@@ -391,6 +391,7 @@ def _on_append_reply(s: State, peer: Peer, sequence: int, reply: RaftResponse | 
             peer.contact = now
             if was_snapshot:
                 peer.snapshot_refusals = 0 if reply == SNAPSHOTS_BUSY_ERROR else peer.snapshot_refusals + 1
+                peer.snapshot_refused_at = now
         _on_append_failed(s, peer, inflight, now)
         return
     if isinstance(reply, AppendEntriesResponse | InstallSnapshotResponse) and reply.term > s.term:

@@ -106,6 +106,7 @@ class Peer(MutableRecord):
     """
     snapshot_refusals: int = 0
     """The snapshots in a row that the peer has refused, as when its disk is too full, but not because it was busy."""
+    snapshot_refused_at: float = 0.0
     heartbeats: dict[int, float] = field(default_factory=dict)
     """The send times of the heartbeats in flight, by sequence number. There are at most `HEARTBEATS_IN_FLIGHT_MAX`."""
     failures: int = 0

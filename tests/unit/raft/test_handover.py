@@ -29,6 +29,7 @@ def leader(monkeypatch):
                 last_log=0,
                 snapshot_sequence=0,
                 snapshot_refusals=0,
+                snapshot_refused_at=0.0,
                 log_state=LogState.COMPLETE,
             )
             for server in servers[1:]
@@ -158,10 +159,12 @@ def test_stalled_leader_delays_handover_to_maximum_while_follower_is_busy(leader
     assert leader.handovers == [handover.PATIENCE_S_MAX]
 
 
-@pytest.mark.parametrize(("refusals", "after_s"), [((3, 3), 8), ((3, 2), 300), ((9, 0), 300)])
-def test_a_restore_is_given_up_early_only_if_a_quorum_keeps_refusing_it(leader, refusals, after_s):
+@pytest.mark.parametrize(
+    ("refusals", "refused_at", "after_s"), [((3, 3), 8, 8), ((3, 3), 7.9, 300), ((3, 2), 8, 300), ((9, 0), 8, 300)]
+)
+def test_a_restore_is_given_up_early_only_if_a_quorum_keeps_refusing_it(leader, refusals, refused_at, after_s):
     leader.unproven = 1
     for peer, count in zip(leader.peers.values(), refusals, strict=True):
-        peer.snapshot_sequence, peer.snapshot_refusals = 1, count
+        peer.snapshot_sequence, peer.snapshot_refusals, peer.snapshot_refused_at = 1, count, refused_at
     stall(leader, 301)
     assert leader.handovers[0] == after_s
