@@ -146,6 +146,37 @@ def test_needed_right_cannot_be_taken_directly_or_through_a_link(description, ne
 
 
 @pytest.mark.gate
+@pytest.mark.parametrize("change", ["deleted", "renamed"])
+def test_tokens_stay_guarded_after_a_linked_policy_was_deleted_or_renamed(change):
+    """A read returns such a token or role with corrected links, so the guard does not get the stored row itself."""
+
+    async def scenario(site):
+        node = await found(site)
+        extra, denying = await policy(site, "extra", ""), await policy(site, "denying", 'acl = "deny"')
+        linked_role = await role(site, "linked", extra)
+        await edit_token(site, "admin.token", Policies=[MANAGEMENT, extra], Roles=[linked_role])
+        await edit_token(site, "agent of n1", NodeIdentities=[N1], Policies=[extra])
+        await edit_token(site, "DNS", Policies=[FOR_DNS, extra])
+        if change == "deleted":
+            await site.ok(f"DELETE /v1/acl/policy/{extra['ID']}")
+        else:
+            await site.ok(f"PUT /v1/acl/policy/{extra['ID']}", {"Name": "other"})
+        secret = await own_secret(site)
+        for description in ("admin.token", "agent of n1", "DNS"):
+            path = await path_of(site, description)
+            await assert_refused(site, f"DELETE {path}", None, "cannot be deleted", token=secret)
+        role_path = f"/v1/acl/role/{linked_role['ID']}"
+        await assert_refused(site, f"PUT {role_path}", {"Name": "linked", "Policies": [denying]}, "acl:write")
+        hiding = await policy(site, "hiding", rule("service_prefix", "", "deny"))
+        edit = {"ID": (await token_of(site, "DNS"))["AccessorID"], "ACLToken": {"Policies": [FOR_DNS, hiding]}}
+        assert await site.ok("POST /v1/internal/ui/dns-preview", edit) == {"Hides": "service"}
+        await site.ok(f"DELETE {role_path}")
+        assert await answered(site, node) == ["web", "secret"]
+
+    simulate(scenario)
+
+
+@pytest.mark.gate
 def test_other_edits_stay_until_the_token_is_replaced():
     async def scenario(site):
         node = await found(site)

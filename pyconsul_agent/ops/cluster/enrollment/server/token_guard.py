@@ -54,7 +54,7 @@ class TokenGuard(RPCService):
         before = self._rights()
         after = self._rights(stored, edited)
         for token, desired in self._stored_and_desired():
-            if token is not stored and not (token.policies or token.roles):
+            if not (token.policies or token.roles or after.replaces(token)):
                 continue
             if (edited_token := after.token(token)) is None:
                 raise _refusal(desired, "so it cannot be deleted")

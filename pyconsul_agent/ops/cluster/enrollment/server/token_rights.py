@@ -35,6 +35,12 @@ class TokenRights(NamedTuple):
     stored: ACLRow | None = None
     edited: ACLRow | None = None
 
+    def replaces(self, row: ACLRow) -> bool:
+        """Return whether the edit is of this row. `stored` is a copy if a read has corrected its links."""
+        if isinstance(row, ACLToken):
+            return isinstance(self.stored, ACLToken) and self.stored.secret_id == row.secret_id
+        return isinstance(self.stored, type(row)) and self.stored.id == row.id
+
     def token(self, token: ACLToken) -> ACLToken | None:
         """Return a stored token after the edit."""
         return self._after_edit(token)
@@ -46,7 +52,7 @@ class TokenRights(NamedTuple):
         return self._after_edit(StoredLinks(self.store).policy(policy_id))
 
     def _after_edit[RowT: (ACLToken, ACLPolicy, ACLRole)](self, row: RowT | None) -> RowT | None:
-        if row is None or row is not self.stored:
+        if row is None or not self.replaces(row):
             return row
         return self.edited if isinstance(self.edited, type(row)) else None
 
