@@ -32,6 +32,19 @@ browse("the search of a list is in its address", async (page) => {
 
 guarded("so is the search of tokens", (page) => search(page, "acls/tokens", "anonymous", secured));
 
+guarded("a secret that is pasted into that search stays out of the address", async (page) => {
+  const token = await manage("acl/token", "PUT", { Description: "Pasted" });
+  const list = `${secured}/ui/dc1/acls/tokens`;
+  await open(page, "acls/tokens", secured);
+  await page.getByRole("searchbox").fill(token.AccessorID);
+  await page.waitForURL(`${list}?search=${token.AccessorID}`);
+  await page.getByRole("searchbox").fill(token.SecretID);
+  await page.getByText("No token matches").waitFor();
+  assert.equal(page.url(), list);
+  assert.equal(await page.getByRole("searchbox").inputValue(), token.SecretID);
+  await manage(`acl/token/${token.AccessorID}`, "DELETE");
+});
+
 browse("so are the search of instances, and the instance that was opened by hand", async (page) => {
   for (let number = 0; number < 12; number += 1) {
     const Check = { Name: `many-${number}`, ServiceID: `many-${number}`, Status: number ? "passing" : "critical" };

@@ -90,6 +90,12 @@ export function accessPage(page) {
       }))
       .sort(byName),
   );
+  let { search } = wanted;
+  /** A text that finds nothing may be a pasted secret, so it stays out of the browser's history. @param {string} text */
+  const find = (text) => {
+    search = text;
+    want({ search: index(source.data).some(matcher(text)) ? text : "" });
+  };
   const rows = new Rows({
     name: "rows-access",
     label: title,
@@ -112,7 +118,6 @@ export function accessPage(page) {
           "Anyone who can reach an agent has full access. To change that, set acl.enabled in every agent's configuration, servers first.",
         )
       : whenThere(source, () => {
-          const { search } = wanted;
           const shown = index(source.data).filter(matcher(search));
           return [
             h(
@@ -121,7 +126,7 @@ export function accessPage(page) {
               searchField({
                 value: search,
                 label: `Search ${title.toLowerCase()}`,
-                onChange: (text) => want({ search: text }),
+                onChange: find,
               }),
             ),
             shown.length
