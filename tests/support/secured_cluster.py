@@ -52,6 +52,7 @@ class SecuredCluster:
     """The cluster. `secrets` has each agent's token, and `recovery` reads the recovery token in its data directory."""
 
     def __init__(self, world, names, flags):
+        flags = {"ports": {"dns": -1, "serf_wan": -1}} | flags
         self.world = world
         self.log = []
         self.cluster = Cluster(world, verbose=self.log.append)
@@ -66,7 +67,7 @@ class SecuredCluster:
                 retry_join=[ADDRESSES[server_name] for server_name in ("s1", "s2", "s3") if server_name != name],
                 retry_interval="3s",
                 encrypt=KEY, acl={"enabled": True, "default_policy": "deny", "tokens": tokens}, log_level="INFO",
-                ports={"dns": -1, "serf_wan": -1}, connect={"enabled": True},
+                connect={"enabled": True},
                 telemetry={"prometheus_retention_time": "1h", "disable_hostname": True}, **TLS_SETTINGS, **flags,
             )  # fmt: skip
             node.host.wall_offset_s = self.right_offset_s

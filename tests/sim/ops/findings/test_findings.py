@@ -379,7 +379,7 @@ def test_each_fault_is_reported_in_time_and_clears_when_fixed(table):
             f"c1 is in a cluster of 5, its leader is {site.cluster.leader.ip}:8300\n{healthy_output}",
         )
 
-    simulate(scenario)
+    simulate(scenario, ports={"dns": 8600, "serf_wan": -1})  # without DNS, its token is no finding
 
 
 @pytest.mark.gate
