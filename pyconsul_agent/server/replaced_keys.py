@@ -1,6 +1,6 @@
 """Frees the keys of a state that a restore has replaced, a slice at a time.
 
-Whoever dropped the last reference to the table would otherwise free all rows at once, which blocks the event loop for
+Without this, dropping the last reference to the table frees all rows at once, which blocks the event loop for
 about a microsecond per key.
 """
 
