@@ -6,6 +6,7 @@ import stat
 
 import pytest
 
+from pyconsul_agent.cli.commands import snapshot
 from pyconsul_agent.errors import DecodeError
 from pyconsul_agent.structs.raft import Configuration, Server, SnapshotMeta
 from pyconsul_agent.wire.msgpack import pack
@@ -152,6 +153,17 @@ def test_damaged_download_does_not_replace_existing_archive(here):
         assert err.startswith(words), err
         assert [path.name for path in here.iterdir()] == ["s.snap"]
     assert (here / "s.snap").read_bytes() == b"the old one"
+
+
+@pytest.mark.parametrize("damage", [lambda file: os.ftruncate(file, 1000), lambda file: os.pwrite(file, b"lost", 1000)])
+def test_file_that_the_disk_has_damaged_does_not_replace_existing_archive(here, monkeypatch, damage):
+    (here / "s.snap").write_bytes(b"the old one")
+    monkeypatch.setattr(snapshot, "fsync", damage)
+    with server(lambda *_: (200, {"X-Consul-Index": "5"}, SNAP_B.read_bytes(), False)) as address:
+        code, out, err = replay({"argv": ["consul", "snapshot", "save", "s.snap"]}, address)
+    assert (code, out) == (1, "")
+    assert err.startswith("Error verifying snapshot file: s.snap.unverified differs from the archive"), err
+    assert {path.name: path.read_bytes() for path in here.iterdir()} == {"s.snap": b"the old one"}
 
 
 def test_save_to_unwritable_path_exits_1_naming_file(here):
