@@ -93,6 +93,8 @@ guarded("the history is searched by name, author and text, beyond its first answ
       Array.from({ length: 60 }, (_, at) => ({ KV: { Verb: "set", Key: `noise/${batch}/${at}` } })),
     );
   await open(page, "history", secured);
+  await page.getByRole("searchbox").fill(`${token.SecretID} `);
+  await page.waitForURL(`${secured}/ui/dc1/history?search=${token.SecretID.slice(0, 8)}`);
   for (const [text, found] of [
     ["sought/fl", "sought/flag"],
     ["night flag", "sought/flag"],

@@ -15,6 +15,7 @@ import { changesPath, rowsOf } from "./journal.js";
 const ROWS_PER_READ = 1000;
 const READS_MAX = 10;
 const ID_CHARS_MIN = 8;
+const WHOLE_ID = /^\s*[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\s*$/i;
 const EVERY = { every: 60_000 };
 const SEARCHED = /** @type {const} */ ([
   "Key",
@@ -30,6 +31,11 @@ const SEARCHED = /** @type {const} */ ([
 
 /** @type {WeakMap<Row, string>} */
 const texts = new WeakMap();
+
+/** Cuts a UUID to the beginning that finds it. It may be a secret, and a search is part of the address. @param {string} search */
+export function withoutSecret(search) {
+  return WHOLE_ID.test(search) ? search.trim().slice(0, ID_CHARS_MIN) : search;
+}
 
 /**
  * @param {Page} page @param {Parameters<typeof changesPath>[0]} filters

@@ -5,7 +5,7 @@ import { go, toHistory } from "../core/route.js";
 import { h } from "../core/view.js";
 import { mayHideItems } from "../model/rights.js";
 import { actorName } from "../model/actors.js";
-import { watchSearch } from "../model/history-search.js";
+import { watchSearch, withoutSecret } from "../model/history-search.js";
 import { changesPath, rowsOf, whyUnknown } from "../model/journal.js";
 import { count, moment } from "../model/words.js";
 import { commitsView } from "../parts/commits.js";
@@ -165,7 +165,7 @@ function filtersView(filters, seen) {
       searchField({
         value: filters.search,
         label: "Search by name, author or text",
-        onChange: (search) => want({ search }),
+        onChange: (search) => want({ search: withoutSecret(search) }),
       }),
       choices(
         "Kind",
