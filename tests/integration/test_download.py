@@ -1,7 +1,8 @@
-"""The download on machines that have no Python, under a real systemd. `-s` shows the figures."""
+"""The download under a real systemd, on machines without Python or with the previous release. `-s` shows figures."""
 
 import re
 import shlex
+import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -10,7 +11,11 @@ from types import SimpleNamespace
 import pytest
 
 from conformance.stack.recipes import Recipe
+from pyconsul_agent.version import VERSION
+from tests.integration.consul_machines import ADMIN, GO_BACK, PACKAGE, SWITCH, running_release
+from tests.integration.consul_site import Site, read_results, start_load
 from tests.integration.machines_support import DOWNLOADS, build_downloads, create_machines
+from tests.support.releases import PREVIOUS_RELEASE
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.xdist_group("systemd")]  # the machines' names are shared
@@ -104,6 +109,58 @@ def test_cluster_upgrades_at_once_rolls_back_and_reboots_under_writes():
         print([f"{len(keys)} writes, {keys.count('failed')} failed" for keys in written])
         assert {key for keys in written for key in keys} - {"failed"} <= set(stored)
         assert not any("failed" in keys for keys in written[1:])
+
+
+def copy_download(machines):
+    """Return the path of the deb on these machines."""
+    (package,) = build_downloads().glob("first/*.deb")
+    for machine in machines:
+        shutil.copy(package, machine.root / "srv")
+    return f"/srv/{package.name}"
+
+
+def test_enrolled_cluster_of_the_previous_release_moves_to_the_download_and_back_under_writes():
+    with create_machines(4, is_released=True) as machines:
+        *servers, client = machines
+        package = copy_download(machines)
+        found_cluster(*machines)
+        until_well(client)
+        token = servers[0].ok("cat /var/lib/pyconsul/admin.token")
+        for machine in machines:
+            start_load(machine, token)
+        servers[0].ok("pyconsul snapshot save -token-file /var/lib/pyconsul/admin.token /srv/before-upgrade.snap")
+        for line, version in ((f"{APT} install {package}", VERSION), ("pyconsul upgrade -rollback", PREVIOUS_RELEASE)):
+            print(*everywhere(servers, line), *everywhere([client], line), sep="\n")
+            report = servers[0].ok("pyconsul troubleshoot -wait 60s")
+            assert f"pyconsul {version}: m1, m2, m3, m4" in report and "all is well" in report
+        everywhere(machines, "systemctl stop load")
+        results = [line for machine in machines for line in read_results(machine, 0)]
+        written = {line["result"] for line in results if line["kind"] == "write"}
+        print(f"{len(results)} requests, {len(written)} writes")
+        assert [line for line in results if line["error"]] == []
+        assert written and written <= set(client.ok(f"pyconsul kv get -token={token} -keys load/").split())
+
+
+def test_cluster_that_the_previous_release_switched_moves_to_the_download_and_back_under_writes(tmp_path):
+    with create_machines(4, is_released=True, has_data_disk=False) as machines:
+        package = copy_download(machines)
+        site = Site(machines, PACKAGE, tmp_path)
+        for machine in (site.client, *site.leader_last()):
+            with site.undisturbed("switch", machine):
+                machine.ok(SWITCH)
+        steps = (
+            ("download", f"{ADMIN} {APT} install {package}", VERSION),
+            ("rollback", f"{ADMIN} pyconsul upgrade -rollback", PREVIOUS_RELEASE),
+        )
+        for description, line, version in steps:
+            for machine in (*site.leader_last(), site.client):
+                with site.undisturbed(description, machine):
+                    output = machine.ok(f"{line} 2>&1")
+                assert running_release(machine) == version, output
+                assert f"pyconsul v{version}" in machine.ok("pyconsul version")
+        machine = site.leader_last()[0]
+        with site.undisturbed("way back", machine):
+            assert "runs Consul again" in machine.ok(GO_BACK)
 
 
 @pytest.fixture
