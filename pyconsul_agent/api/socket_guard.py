@@ -91,6 +91,15 @@ class SocketGuard:
             finally:
                 self._is_active = False  # a library that was imported during the test may have kept a wrapper
 
+    @contextmanager
+    def suspended(self) -> Iterator[None]:
+        """Within the block, refuse nothing."""
+        was_active, self._is_active = self._is_active, False
+        try:
+            yield
+        finally:
+            self._is_active = was_active
+
     def _connect(self, method: Callable[..., Any], sock: socket.socket, address: Any) -> Any:
         if refusal := self._refusal(sock, address):
             raise _ConnectionRefused(errno.ECONNREFUSED, refusal)

@@ -156,6 +156,37 @@ def test_afterwards():
 
 
 @pytest.mark.heavy
+def test_only_the_fixtures_of_other_tests_clean_up_after_a_guarded_last_test(tests, developers):
+    code = """
+import os, pytest, requests
+REAL = os.environ["CONSUL_HTTP_ADDR"]
+def leak():
+    with pytest.raises(requests.ConnectionError, match="not the test's agent"):
+        requests.put(f"{REAL}/v1/kv/leaked")
+@pytest.fixture(scope="session")
+def shared():
+    yield
+    leak()
+@pytest.fixture(scope="session")
+def integration(shared):
+    yield
+    requests.put(f"{REAL}/v1/kv/cleaned")
+@pytest.fixture(scope="session")
+def earlier():
+    yield
+    leak()
+def test_unguarded(integration):
+    pass
+def test_guarded(consul_session, consul_env, earlier):
+    pass
+def test_last(consul_session, consul_env, shared):
+    leak()
+"""
+    outcome, output = tests(code)
+    assert outcome == {"passed": 3} and developers.kv.keys("") == ["cleaned"], output
+
+
+@pytest.mark.heavy
 def test_agent_that_a_session_fixture_has_put_into_the_environment_is_reachable(tests, developers):
     code = """
 import os, pytest, requests
