@@ -29,6 +29,12 @@ OWN_UNITS = {
         "User=consul\nType=forking\nGuessMainPID=no\nExecStart=/srv/start",
         f"{AGENT} &",
     ),
+    "a relative script": ("discovery", "User=consul\nWorkingDirectory=-/srv\nExecStart=sh start", f"{AGENT}\nexit $?"),
+    "a script that shows a log": (
+        "consul",
+        "User=consul\nKillMode=process\nExecStart=/srv/start",
+        f"tail -F /etc/hostname &\n{AGENT}\nexit $?",
+    ),
     "a script with a helper": ("consul", "User=consul\nExecStart=/srv/start", f"sleep infinity &\n{AGENT}\nexit $?"),
 }
 

@@ -18,6 +18,8 @@ from pyconsul_agent.cli.installer.agent_process import AgentProcess
 
 BOOT_SCRIPT_UNIT = "rc-local.service"
 SCRIPT_BYTES_MAX = 1 << 20
+HARMLESS_PROGRAMS = frozenset({"sleep", "tail"})
+"""What a wrapper waits or shows the log with. A second copy does no harm."""
 
 
 class _Process(NamedTuple):
@@ -30,9 +32,9 @@ class _Process(NamedTuple):
 def require_own_unit(consul: AgentProcess) -> None:
     """Raise Failure unless the unit of an agent that is not its main process exists for that agent."""
     unit = consul.unit
-    properties = consul_unit.show(unit, "Description,ExecStart,KillMode")
+    properties = consul_unit.show(unit, "Description,ExecStart,KillMode,WorkingDirectory")
     is_named = "consul" in f"{unit} {properties['Description']} {properties['ExecStart']}".lower()
-    if not is_named and (unit == BOOT_SCRIPT_UNIT or not _has_script_for_consul(properties["ExecStart"])):
+    if not is_named and (unit == BOOT_SCRIPT_UNIT or not _has_script_for_consul(properties)):
         raise Failure(
             f"Consul runs inside {unit}, which exists for something else, and the switch would kill that. Give Consul "
             'a unit of its own: see "Without a unit of its own" in the manual\'s page "Moving from Consul". If this '
@@ -48,8 +50,10 @@ def require_own_unit(consul: AgentProcess) -> None:
         )
 
 
-def _has_script_for_consul(exec_start: str) -> bool:
-    for path in filter(os.path.isfile, re.findall(r"(?<![^\s=])/\S+", exec_start)):
+def _has_script_for_consul(properties: dict[str, str]) -> bool:
+    directory = properties["WorkingDirectory"].removeprefix("!")  # systemd marks one that may be missing
+    paths = (os.path.join("/", directory, word) for word in re.findall(r"[^\s=]+", properties["ExecStart"]))
+    for path in filter(os.path.isfile, paths):
         with open(path, "rb") as file:
             text = file.read(SCRIPT_BYTES_MAX)
         if b"\0" not in text and b"consul" in text.lower():
@@ -60,7 +64,7 @@ def _has_script_for_consul(exec_start: str) -> bool:
 def _other_programs(processes: dict[int, _Process], agent_pid: int, *, is_named: bool) -> list[str]:
     """Return the unit's programs that have not started the agent, were not started by it, and do not read its log.
 
-    A unit that `is_named` for Consul may also have a wrapper's `sleep`, and daemons. Those have no parent in the unit,
+    A unit that `is_named` for Consul may also have harmless programs, and daemons. Those have no parent in the unit,
     such as a proxy that a watch handler has started.
     """
     own_pids = {agent_pid}
@@ -77,7 +81,7 @@ def _other_programs(processes: dict[int, _Process], agent_pid: int, *, is_named:
         for pid, process in processes.items()
         if pid not in own_pids | starters and (not is_named or starters.intersection(_lineage(processes, pid)))
     }
-    return sorted(names - {"sleep"} if is_named else names)
+    return sorted(names - HARMLESS_PROGRAMS if is_named else names)
 
 
 def _lineage(processes: dict[int, _Process], pid: int) -> Iterator[int]:

@@ -15,6 +15,7 @@ WRAPPER, CONSUL, INIT = 10, 11, 1
     [
         ("consul", "process", "haproxy", INIT, False),  # a watch handler has started it
         ("consul", "process", "sleep", WRAPPER, False),
+        ("consul", "process", "tail", WRAPPER, False),
         ("consul", "process", "check", CONSUL, False),
         ("consul", "process", "worker", WRAPPER, True),
         ("consul", "control-group", "worker", WRAPPER, False),
@@ -32,6 +33,38 @@ def test_only_a_neighbor_that_the_switch_disturbs_is_refused(monkeypatch, unit, 
     consul = SimpleNamespace(unit=f"{unit}.service", pid=CONSUL)
     if is_refused:
         with pytest.raises(Failure, match=f"also runs {name}"):
+            unit_owner.require_own_unit(consul)
+    else:
+        unit_owner.require_own_unit(consul)
+
+
+@pytest.mark.parametrize(
+    ("script", "directory", "is_refused"),
+    [
+        ("{}/start", "", False),
+        ("start", "{}", False),
+        ("./start", "!{}", False),
+        ("start", "", True),
+        ("other", "{}", True),
+    ],
+)
+def test_unit_of_another_name_is_accepted_if_its_script_names_consul(
+    monkeypatch, tmp_path, script, directory, is_refused
+):
+    (tmp_path / "start").write_text("consul agent\n")
+    (tmp_path / "other").write_text("run-parts /etc/jobs\n")
+    monkeypatch.chdir(tmp_path)  # the command's own directory does not count
+    properties = {
+        "Description": "",
+        "ExecStart": f"{{ path=/bin/bash ; argv[]=/bin/bash {script.format(tmp_path)} ; ignore_errors=no }}",
+        "KillMode": "control-group",
+        "WorkingDirectory": directory.format(tmp_path),
+    }
+    monkeypatch.setattr(unit_owner, "_read_processes", lambda _: {})
+    monkeypatch.setattr(consul_unit, "show", lambda *_: properties)
+    consul = SimpleNamespace(unit="discovery.service", pid=CONSUL)
+    if is_refused:
+        with pytest.raises(Failure, match="exists for something else"):
             unit_owner.require_own_unit(consul)
     else:
         unit_owner.require_own_unit(consul)
