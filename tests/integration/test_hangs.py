@@ -162,6 +162,8 @@ def test_killed_agent_has_written_its_last_line(tmp_path):
     agent = make_agent(tmp_path, "-log-level=info", f"-log-file={tmp_path}/agent.log")
     with open(reading_end) as file:
         with running(agent, stdout=writing_end, stderr=writing_end):
+            # A new leader holds writes while it creates the CA, and a registration waits only a second for its sync.
+            wait_for(lambda: "Synced node info" in (tmp_path / "agent.log").read_text())
             agent.send("/v1/agent/service/register", {"Name": "last"})  # it responds after the sync
         assert "Synced service: service=last" in file.read()
     assert "Synced service: service=last" in (tmp_path / "agent.log").read_text()
