@@ -84,14 +84,14 @@ browse("the note goes away once the request succeeds, and nothing is claimed unt
 });
 
 browse("an upstream whose routing cannot be read is not called absent", async (page) => {
-  const proxy = { Name: "caller", Nodes: ["n"], Instances: 1, Upstreams: [{ Name: "moved", Type: "service" }] };
+  const proxy = { Name: "caller", Nodes: ["n"], Instances: 1, Upstreams: [{ Name: "rerouted-db", Type: "service" }] };
   await page.route("**/v1/internal/ui/health-summary*", (route) => route.fulfill({ json: summaryOf([proxy]) }));
   await page.route(/\/v1\/(discovery-chain|config)\//, (route) => route.fulfill(FAILURE));
   await open(page, "services/caller/topology");
   await page.getByText("its routing is not known").first().waitFor();
   await visit(page, "overview");
   await page.getByText("Upstream reachability is unknown").waitFor();
-  assert.equal(await page.locator(".trouble", { hasText: "moved" }).count(), 0);
+  assert.equal(await page.locator(".trouble", { hasText: "rerouted-db" }).count(), 0);
 });
 
 guarded("a service whose check no agent runs is healthy on no page", async (page) => {
