@@ -99,9 +99,9 @@ def test_a_rolling_restart_fails_no_request(client, serve):
         customers = [pool.submit(buy) for _ in range(2)]
         try:
             for server in old:
+                serve("stock", "--preload")  # first, so that the shop always knows of an instance that stays
                 server.terminate()
                 assert server.wait(PATIENCE_S) == 0
-                serve("stock", "--preload")
         finally:
             is_over.set()
     for customer in customers:
